@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
+from tierd.base.spans import runs
 from tierd.storage.view import PartitionView, SegmentView
 
 
@@ -183,14 +184,3 @@ def _is_copied(view: PartitionView, segment: SegmentView, covered: Sequence[tupl
 
 def _time(limit: tuple[int, Rule]) -> int:
     return limit[0]
-
-
-def runs(ranges: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
-    """Ranges joined where they touch or overlap, ascending."""
-    joined: list[tuple[int, int]] = []
-    for start, stop in sorted(ranges):
-        if joined and start <= joined[-1][1]:
-            joined[-1] = (joined[-1][0], max(joined[-1][1], stop))
-        else:
-            joined.append((start, stop))
-    return joined

@@ -5,10 +5,7 @@ import threading
 from collections.abc import Callable, Iterable
 
 from tierd.base.ids import PartitionId
-from tierd.storage.gaps import merged
-
-Span = tuple[int, int]
-"""Offsets [start, stop)."""
+from tierd.base.spans import Span, runs
 
 
 class AcceptedGaps:
@@ -25,7 +22,7 @@ class AcceptedGaps:
         else: with them it keeps more, in one step."""
         with self._lock:
             old = self._spans.get(str(part), [])
-            new = list(merged((*old, *spans)))
+            new = runs((*old, *spans))
             if new != old or keep_too is not None:
                 after = {**self._spans, str(part): new}
                 (keep_too or self._keep)(json.dumps(after))

@@ -11,15 +11,15 @@ from pathlib import Path
 from typing import Any, Self
 
 from tierd.base.ids import PartitionId, Uuid
+from tierd.base.spans import Span, covers
 from tierd.remote.heads import Gap
 from tierd.remote.view import RemotePartition
 from tierd.storage.database import open_database
 from tierd.storage.view import SegmentView
 from tierd.tiering import lifecycle
-from tierd.tiering.accepted import AcceptedGaps, Span
+from tierd.tiering.accepted import AcceptedGaps
 from tierd.tiering.dropped import DroppedOffsets
 from tierd.tiering.lifecycle import CopyState
-from tierd.tiering.plan import covers
 from tierd.tiering.rows import (
     ADOPTED,
     COLUMNS,

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import asdict, replace
 
 from tierd.base.ids import PartitionId
+from tierd.base.spans import uncovered
 from tierd.remote.heads import Gap
 
 By = dict[str, tuple[Gap, ...]]
@@ -45,11 +46,6 @@ def _text(gaps: By) -> str:
 
 def still_missing(gaps: Iterable[Gap], there: Sequence[tuple[int, int]]) -> tuple[Gap, ...]:
     """*gaps* without the ranges that are *there* after all: a copy may be committed though nobody has heard of it."""
-    found = []
-    for gap in gaps:
-        at = gap.start
-        for start, stop in [*sorted(there), (gap.stop, gap.stop)]:
-            if min(start, gap.stop) > at:
-                found.append(replace(gap, start=at, stop=min(start, gap.stop)))
-            at = max(at, stop)
-    return tuple(found)
+    return tuple(
+        replace(gap, start=start, stop=stop) for gap in gaps for start, stop in uncovered(there, gap.start, gap.stop)
+    )

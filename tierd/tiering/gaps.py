@@ -10,6 +10,7 @@ from dataclasses import dataclass
 
 from tierd.base.errors import CorruptFile, RemoteUnavailable, Usage
 from tierd.base.ids import PartitionId
+from tierd.base.spans import uncovered
 from tierd.remote.heads import Gap, read_head
 from tierd.tiering.copying import Copying
 from tierd.tiering.lifecycle import CopyState
@@ -49,12 +50,7 @@ class GapRow:
 
 def holes(ranges: Iterable[tuple[int, int]], start: int, stop: int) -> list[Missing]:
     """What of [start, stop) no range has."""
-    found, at = [], start
-    for first, last in [*sorted(ranges), (stop, stop)]:
-        if min(first, stop) > at:
-            found.append(Missing(at, min(first, stop), HOLE))
-        at = max(at, last)
-    return found
+    return [Missing(*span, HOLE) for span in uncovered(ranges, start, stop)]
 
 
 def still_open(missing: Iterable[Missing], accepted: Sequence[Gap]) -> list[Missing]:

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from tierd.remote.view import ClaimState, Waiting
-from tierd.storage.retention import local_going, runs, total_going
+from tierd.storage.retention import local_going, total_going
 from tierd.storage.view import PartitionView, SegmentView
 
 HUNG_MS = 10_000
@@ -211,8 +211,3 @@ def log_start_target(view: PartitionView, remote: Iterable[SegmentView], *, now_
     """Where log start may move now: behind all that `total_going` lets go."""
     going = total_going(view, remote, now_ms=now_ms)
     return going[-1].segment.next_base if going else view.log_start
-
-
-def covers(ranges: Iterable[tuple[int, int]], start: int, stop: int) -> bool:
-    """Whether *ranges* hold every offset of [start, stop)."""
-    return any(begin <= start and stop <= end for begin, end in runs(ranges))

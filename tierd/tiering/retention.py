@@ -13,6 +13,7 @@ from pathlib import Path
 
 from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId
+from tierd.base.spans import covers
 from tierd.config.topic import DAY_MS
 from tierd.remote.errors import ClaimLost
 from tierd.storage.retention import may_let_go
@@ -21,7 +22,7 @@ from tierd.tiering import ahead, deletion
 from tierd.tiering.lifecycle import CopyState
 from tierd.tiering.losses import faults
 from tierd.tiering.outlook import MOST_ROWS_IN_ALL, Outlook
-from tierd.tiering.plan import covers, local_start_target, log_start_target, thin_to
+from tierd.tiering.plan import local_start_target, log_start_target, thin_to
 from tierd.tiering.publish import Publisher
 from tierd.tiering.recommit import commit_again, lacks_only_manifest
 from tierd.tiering.rows import CatalogPartition, CatalogSegment

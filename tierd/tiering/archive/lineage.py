@@ -4,9 +4,10 @@ The leader epochs that the newest segment carries decide, as in Kafka (`isRemote
 close their segments at other offsets, so segments of one history may overlap: they hold the same records there.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from itertools import pairwise
 
+from tierd.base.spans import Span, uncovered
 from tierd.remote.manifest import EpochStart
 from tierd.tiering.rows import CatalogSegment
 
@@ -65,11 +66,6 @@ def without_contained(segments: Iterable[CatalogSegment]) -> list[CatalogSegment
     return kept
 
 
-def holes(segments: Iterable[CatalogSegment], start: int, stop: int) -> Iterator[tuple[int, int]]:
-    """Offsets in [start, stop) that none of *segments*, ascending, has."""
-    for segment in segments:
-        if start < min(segment.remote.base, stop):
-            yield start, min(segment.remote.base, stop)
-        start = max(start, segment.remote.next_base)
-    if start < stop:
-        yield start, stop
+def holes(segments: Iterable[CatalogSegment], start: int, stop: int) -> list[Span]:
+    """Offsets in [start, stop) that none of *segments* has."""
+    return uncovered(((one.remote.base, one.remote.next_base) for one in segments), start, stop)

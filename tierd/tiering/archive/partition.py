@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
+from tierd.base.spans import runs
 from tierd.remote.errors import KeyMissing, NotFound
 from tierd.remote.heads import Head, HeadEntry
 from tierd.remote.keys import ObjectKind, SegmentName
@@ -14,7 +15,6 @@ from tierd.remote.manifest import EpochStart, parse_manifest
 from tierd.remote.open import Bucket
 from tierd.remote.view import ArchivedPartition, RemotePartition
 from tierd.storage.epochs import parse_epochs
-from tierd.storage.retention import runs
 from tierd.storage.snapshot import parse_snapshot
 from tierd.tiering.archive.lineage import belongs, holes, newest, told, without_contained
 from tierd.tiering.catalog import Catalog

@@ -114,7 +114,7 @@ def _of_room(settings: Settings) -> Iterator[Problem]:
     if drop_bytes is None:
         return
     if settings.is_watch:
-        yield Problem("tierd.disk.drop.bytes", show_bytes(drop_bytes), "in mode watch the logs are Kafka's")
+        return  # there what the bucket has is let go at once
     if drop_bytes <= settings.disk_reserve_bytes:
         why = "must be above tierd.disk.reserve.bytes: below that nothing is appended, and nothing has to go"
         yield Problem("tierd.disk.drop.bytes", show_bytes(drop_bytes), why)

@@ -181,8 +181,8 @@ class Remote(Section):
         Setting(
             "remote.refresh.interval.ms",
             Number(100, DAY_MS, MILLIS),
-            "In mode archive: time between two looks for what is new in the bucket. A look lists all of it, 1000 "
-            "objects a request.",
+            "Time between two looks for what is new in the bucket. In mode archive a look lists all of it, 1000 "
+            "objects a request; in mode watch the heads, and the partitions whose head has changed.",
         ),
     ] = 60_000
     s3: S3 = S3()
@@ -286,7 +286,7 @@ class Settings(Section):
             Number(0, unit=BYTES, none=0),
             "RECORDS ARE LOST with this: below this much free disk closed segments that were never copied leave that "
             "data directory, oldest first, and are recorded as a gap. Above tierd.disk.reserve.bytes, at most "
-            "tierd.disk.evict.bytes.",
+            "tierd.disk.evict.bytes. In mode watch: pinned segments that Kafka has deleted.",
         ),
     ] = None
     disk_slow_bytes: Annotated[

@@ -70,9 +70,16 @@ class Head:
     """Offset after the last segment ever committed; None: none was."""
     node: int | None = None
     """The Kafka broker beside which it was written: `epoch` is its leader epoch then. None: the writer has the log."""
+    begun_at: int | None = None
+    """Beside a Kafka cluster: log start before retention has moved it. Some replica may have earlier offsets."""
     gaps: tuple[Gap, ...] = ()
     entries: tuple[HeadEntry, ...] = ()
     """Committed segments, ascending; all of them while no pages are written."""
+
+    @property
+    def released_to(self) -> int:
+        """Nobody wants the offsets below it any more."""
+        return 0 if self.log_start == self.begun_at else self.log_start
 
     def names(self, segment_id: Uuid) -> bool:
         """True when *segment_id* is one of the entries."""

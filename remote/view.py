@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from tierd.base.ids import PartitionId, Uuid
+from tierd.base.spans import Awaited
 from tierd.remote.manifest import EpochStart
 
 
@@ -81,6 +82,12 @@ class ArchivedPartition:
     """Leader epochs and where each begins, out of the newest segment."""
     open_from: int | None = None
     """Where the oldest transaction begins whose end is not in the bucket; None: all have ended there."""
+    awaited: tuple[Awaited, ...] = ()
+    """Beside a Kafka cluster: what is lost and nobody has accepted to be, for another tierd may have it."""
+
+    @property
+    def last_stable(self) -> int:
+        return self.log_end if self.open_from is None else min(max(self.open_from, self.log_start), self.log_end)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

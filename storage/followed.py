@@ -13,6 +13,7 @@ from typing import TypeVar
 
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import TopicPartition, Uuid
+from tierd.base.spans import Awaited
 from tierd.config.topic import TopicSettings
 from tierd.storage.aborted import AbortedEntries
 from tierd.storage.context import LogContext
@@ -69,12 +70,13 @@ class FollowedLogs:
 class InBucket:
     """What the bucket has of a partition: nothing, at first."""
 
-    log_start: int | None = None
-    """None: it has never had any of it."""
+    log_start: int = 0
+    """0 until the bucket says otherwise: a reader must not take the replica's start for that of the log."""
     end: int = 0
     last_stable: int = 0
     """Before the end where a transaction begins of which the bucket does not know yet how it has ended."""
     epochs: tuple[EpochEntry, ...] = ()
+    awaited: tuple[Awaited, ...] = ()
 
 
 class FollowedLog(Log):
@@ -133,13 +135,10 @@ class FollowedLog(Log):
             self.last_stable = bucket.last_stable
         else:
             self.log_end = high_watermark
-            self.last_stable = max(files.last_stable, bucket.end)  # what was copied had ended
+            self.last_stable = max(files.last_stable, bucket.last_stable)
             self.local_start = min(max(files.start, self._gone_to), self.log_end)
         self.high_watermark, self._stable = self.log_end, self.last_stable
-        if bucket.log_start is not None:
-            self.log_start = bucket.log_start
-        else:
-            self.log_start = self.local_start
+        self.log_start = bucket.log_start
         self.local_start = max(self.local_start, self.log_start)
         latest = max((entry.epoch for entry in bucket.epochs[-1:]), default=-1)
         self.leader_epoch = latest if files is None else max(latest, files.leader_epoch)
@@ -148,10 +147,18 @@ class FollowedLog(Log):
     def _show(self) -> None:
         """What readers see is told (`_settle_bounds`)."""
 
+    def remote_end(self, offset: int, *, committed: bool) -> int:
+        """Not into offsets that another broker's tierd still has to copy, and that are not here either."""
+        bucket = self._bucket
+        ahead = [one for one in bucket.awaited if one.stop > offset] + [
+            Awaited(bucket.end, self.local_start, bucket.last_stable)
+        ]
+        stops = [one.stable_to if committed else one.start for one in ahead if one.start < self.local_start]
+        return min([super().remote_end(offset, committed=committed), *stops])
+
     @property
-    def remote_end(self) -> int:
-        """Between it and the files here offsets may be missing that another broker's tierd still has to copy."""
-        return min(self.local_start, max(self._bucket.end, self.log_start))
+    def may_lag(self) -> bool:
+        return True
 
     # -- its files --
 
@@ -253,12 +260,22 @@ class FollowedLog(Log):
             return EMPTY_SLICE
 
         def read(end: GrowingEnd) -> LogSlice:
+            if committed and end.offset < self.high_watermark:
+                return EMPTY_SLICE  # the replica has fallen behind: it may lack the aborts of what it has
             return self._reader.read(offset, max_bytes, min(stop, end.offset), end.offset, committed=committed)
 
         return self._with_files(offset, read, EMPTY_SLICE)
 
     def aborted(self, start: int, stop: int) -> tuple[AbortedTxn, ...]:
-        return self._with_files(None, lambda _: self._reader.aborted(start, stop), ())
+        """Of records out of the bucket. Raises ReadFailed where they need markers that the replica does not have."""
+
+        def aborted(end: GrowingEnd) -> tuple[AbortedTxn, ...] | None:
+            return self._reader.aborted(start, stop) if end.offset >= self.high_watermark else None
+
+        found = self._with_files(None, aborted, None)
+        if found is None and stop > self._bucket.last_stable:
+            raise ReadFailed(f"{self.name}: how the transactions below {stop} have ended is not known here yet")
+        return found or ()
 
     def by_time(self, timestamp_ms: int, *, committed: bool = False) -> Search[TimestampOffset | None]:
         return self._searched(lambda: super(FollowedLog, self).by_time(timestamp_ms, committed=committed))

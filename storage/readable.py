@@ -93,10 +93,14 @@ class ReadableLog:
         self.commits = self._gated or settings.flush_messages is not None
         self._show()
 
+    def remote_end(self, offset: int, *, committed: bool) -> int:
+        """A reader at *offset*, below local start, is sent to the bucket up to here."""
+        return min(self.local_start, self.last_stable) if committed else self.local_start
+
     @property
-    def remote_end(self) -> int:
-        """Readers of what lies below local start are sent to the bucket up to here."""
-        return self.local_start
+    def may_lag(self) -> bool:
+        """Whether the partition may go on behind `log_end`, elsewhere."""
+        return False
 
     @property
     def recovery_point(self) -> int:

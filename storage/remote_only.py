@@ -31,10 +31,12 @@ def remote_only(
     log_start: int,
     local_start: int,
     log_end: int,
+    last_stable: int,
     epochs: Iterable[EpochEntry],
 ) -> Log:
     """A log over offsets [log_start, log_end) of which the bucket has those below *local_start*; the others nobody has.
 
+    *last_stable*: where a transaction begins whose marker has not been copied; it may have been an abort.
     *home* is the data directory of *context*; nothing of the log is ever made there. Loop thread only.
     """
     directory = home / partition_directory(name)
@@ -52,5 +54,5 @@ def remote_only(
     )
     made = Log(context, name, topic_id, directory, settings, loaded)
     made.read_only = READ_ONLY
-    made.high_watermark = made.last_stable = log_end  # no transaction that is open is ever copied
+    made.high_watermark, made.last_stable = log_end, last_stable
     return made

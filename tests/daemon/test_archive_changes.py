@@ -11,6 +11,7 @@ from broker.client import Client
 from kit.archived import Serving, aiven_bucket, fetched, local, read_on, serving
 from kit.bucket import in_folder, in_weed
 from kit.golden import golden
+from kit.made_bucket import MadePartition, bucket_of
 from kit.tiers import until
 from kit.weed import Weed
 from tierd.base.errors import StartRefused
@@ -56,6 +57,21 @@ def test_new_segments_reach_who_waits_for_them(tmp_path: Path) -> None:
         moved(bucket, tmp_path / "gone", f"{0:020d}-*")
         until("log start", lambda: other.list_offsets("plain", -2).offset == 60)
         assert other.fetch("plain", 0).error_code == ErrorCode.OFFSET_OUT_OF_RANGE
+
+
+def test_a_transaction_whose_abort_was_not_copied_is_not_shown_as_committed(tmp_path: Path) -> None:
+    made = MadePartition("orders")
+    made.data(1_000)
+    made.data(1_001, producer=(7, 0))
+    made.marker(1_002, (7, 0), abort=True)
+    copied, folder = bucket_of([(made, [(0, 2)])]), in_folder(tmp_path / "bucket").bucket.store
+    for info in copied.store.list(copied.keys.prefix):
+        raw = copied.store.get(info.key)
+        folder.put(info.key.removeprefix(copied.keys.prefix), raw, crc32c=crc.crc32c(raw))
+    with serving(tmp_path / "bucket", tmp_path / "state") as archive, Client(archive.address) as client:
+        got = fetched(client, "orders", 0, isolation_level=1)
+        assert (bytes(got.records), got.last_stable_offset, got.high_watermark) == (made.log(0, 1), 1, 2)
+        assert read_on(client, "orders", 2) == made.log(0, 2)
 
 
 def test_objects_that_were_put_there_once_more_are_read_on(tmp_path: Path) -> None:

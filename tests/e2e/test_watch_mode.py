@@ -1,41 +1,73 @@
 """A tierd beside each broker of a real Kafka cluster: together they archive it, whoever leads and whoever dies."""
 
-from collections.abc import Callable
+import os
+import random
+import re
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
 
-from kit import fleet, trial
+from kit import fleet, proxy, trial
 from kit.bucket import in_weed
-from kit.trial import PAID, STEADY, Trial
+from kit.storm import Storm
+from kit.tiers import until
+from kit.trial import WAIT_S, Trial
 
 if TYPE_CHECKING:
     from kit.weed import Weed
 
-pytestmark = [pytest.mark.e2e, pytest.mark.kafka, pytest.mark.s3, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.e2e, pytest.mark.kafka, pytest.mark.s3]
+
+MINUTES = float(os.environ.get("STORM_MINUTES", "60"))
+SEED = int(os.environ.get("STORM_SEED", "1"))
 
 
-def test_the_archive_has_every_record_once(tmp_path: Path, weed_server: "Weed", figure: Callable[[str], None]) -> None:
-    """Leaders move, a broker and a tierd are killed; then all tierds, and the bucket alone, give what Kafka gave."""
-    remotely = in_weed(weed_server, "watched")
-    with fleet.running(tmp_path, remotely) as running:
-        clients = Trial(running)
-        clients.more(1_000)
-        for topic in (STEADY, PAID):
-            leader = running.kafka.partitions(topic)[0].leader
-            running.kafka.lead(topic, 0, leader % 3 + 1)
-        clients.more(1_000)
-        running.tierds[1].kill()
-        running.kafka.nodes[2].kill()
-        clients.more(1_000)
-        running.tierds[1].start()
-        running.kafka.nodes[2].start()
-        clients.more(1_000)
-        clients.finish()
-        for tierd in running.tierds.values():
-            assert clients.compare(tierd.address) >= clients.ledger.count
-    with trial.archive(tmp_path, remotely) as alone:
-        records = clients.compare(alone.address)
-    figure(f"watch mode: {records} records of a cluster of three, through one kill -9 of a broker and a tierd")
-    trial.verify(remotely)
+@pytest.fixture
+def storm(tmp_path: Path, weed_server: "Weed") -> Iterator[Storm]:
+    direct = in_weed(weed_server, f"watched-{os.urandom(4).hex()}")
+    with proxy.through(weed_server.endpoint) as line:
+        remotely = replace(direct, settings=direct.settings | {"remote.s3.endpoint": line.endpoint})
+        with fleet.running(tmp_path, remotely, {"remote.retry.max.ms": "3s"}) as running, Trial(running) as clients:
+            clients.more(1_000)
+            yield Storm(running, clients, line, random.Random(SEED))
+
+
+def reckon(storm: Storm, place: Path) -> int:
+    """Every tierd, the bucket alone and a new Kafka give what the cluster gave; how many records."""
+    running, clients = storm.fleet, storm.clients
+    clients.finish()
+    for tierd in running.tierds.values():
+        clients.compare(tierd.address)
+    until("nothing is pinned any more", lambda: not list(place.glob("node-*/*.tierd-pins/*/*/*.log")), timeout_s=WAIT_S)
+    owned = [name for node in running.tierds[1].status()["fleet"] for name in node["owns"]]
+    assert sorted(owned) == sorted(f"{topic}-{number}" for topic, number in clients.parts)
+    for tierd in running.tierds.values():
+        assert tierd.stop() == 0
+        assert not re.findall(r".*(?:Traceback| critical ).*", tierd.log.read_text())
+    running.kafka.kill()
+    trial.verify(running.remotely)
+    with trial.archive(place, running.remotely) as alone:
+        clients.compare(alone.address)
+    with trial.restored(place, running.remotely) as anew:
+        return clients.compare(anew.address)
+
+
+@pytest.mark.timeout(900)
+def test_the_archive_has_every_record_once(storm: Storm, tmp_path: Path, figure: Callable[[str], None]) -> None:
+    storm.both_away()
+    storm.reassigned()
+    storm.broker_killed()
+    figure(f"watch mode: {reckon(storm, tmp_path)} records of a cluster of three, through kills and an outage")
+
+
+@pytest.mark.chaos
+@pytest.mark.timeout(0)
+def test_an_hour_of_anything(storm: Storm, tmp_path: Path, figure: Callable[[str], None]) -> None:
+    end_s = time.monotonic() + 60 * MINUTES
+    while time.monotonic() < end_s:
+        storm.anything()
+    figure(f"watch mode: {reckon(storm, tmp_path)} records in {MINUTES:g} min through {dict(storm.done)}")

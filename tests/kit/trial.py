@@ -4,10 +4,10 @@ import json
 import subprocess
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 import confluent_kafka
 
@@ -21,14 +21,16 @@ from kit.tiers import until
 from kit.witness import Ledger, Part, ReadingAlong, Row, Steady, Transactions, compare, offsets, read_all
 
 STEADY, PAID = "steady", "paid"
-SMALL = {"internal_segment_bytes": 100_000, "file_delete_delay_ms": 1_000}
+KEPT_MS = 300_000
+SMALL = {"internal_segment_bytes": 100_000, "file_delete_delay_ms": 3_000, "retention_ms": KEPT_MS}
 WAIT_S = 300
 _AGAIN_S = 3
 """Until a broker has heard that segments are to be closed earlier."""
 
 
 class Trial:
-    """An idempotent and a transactional producer, each with a topic, and a consumer that reads both along."""
+    """An idempotent and a transactional producer, each with a topic, and consumers that read along: at the
+    cluster, and at one of its tierds."""
 
     def __init__(self, fleet: Fleet, partitions: int = 2, **config: object) -> None:
         self._fleet = fleet
@@ -41,26 +43,41 @@ class Trial:
             Transactions(bootstrap, self.ledger, [part for part in self.parts if part[0] == PAID]),
         ]
         self._along = ReadingAlong(bootstrap, self.parts)
+        tierd = fleet.tierds[1]
+        until("tierd has the topics", lambda: len(tierd.status()["partitions"]) >= len(self.parts), timeout_s=WAIT_S)
+        self._at_tierd = ReadingAlong(tierd.address, self.parts)
         self.ends: dict[Part, int] = {}
         self.seen: dict[Part, list[Row]] = {}
 
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        for thread in (*self._writers, self._along, self._at_tierd):
+            thread.enough.set()
+
+    def read_along_to(self, ends: Mapping[Part, int]) -> None:
+        """Until the cluster's consumer is there."""
+        at = self._along.reader.next
+        until("it is read", lambda: all(at[part] >= end for part, end in ends.items()), timeout_s=WAIT_S)
+
     def more(self, records: int) -> None:
-        """Until so many more are acknowledged."""
-        wanted = self.ledger.count + records
-        until(f"{records} more records", lambda: self.ledger.count >= wanted, timeout_s=WAIT_S)
+        """Until so many more are acknowledged, its share in each partition."""
+        self._along.check()
+        self._at_tierd.check()
+        told = self.ledger.acknowledged
+        wanted = {part: len(told[part]) + records // len(self.parts) for part in self.parts}
+        until(f"{records} more records", lambda: all(len(told[one]) >= wanted[one] for one in wanted), timeout_s=WAIT_S)
 
-    def finish(self, others: Sequence[str] = ()) -> None:
-        """End the producers, and wait until the bucket has all that was written.
-
-        *others*: topics in `ids` with one partition, of which only Kafka itself still knows all records.
-        """
+    def finish(self) -> None:
+        """End the producers, and wait until the bucket has all that was written."""
         for writer in self._writers:
             writer.finish()
-        kafka = self._fleet.kafka.bootstrap
-        later: list[Part] = [(topic, 0) for topic in others]
-        self.ends = {part: end for part, (_, end) in offsets(kafka, [*self.parts, *later]).items()}
-        self.seen = self._along.finish({part: self.ends[part] for part in self.parts})
-        self.seen |= read_all(kafka, {part: self.ends[part] for part in later})
+        self.ends = {part: end for part, (_, end) in offsets(self._fleet.kafka.bootstrap, self.parts).items()}
+        for part in self.parts:  # the marker of the last transaction follows its answer
+            self.ends[part] = max(self.ends[part], self.ledger.end(part) + (part[0] == PAID))
+        self.seen = self._along.finish(self.ends)
+        compare(self._at_tierd.finish(self.ends), self.seen, self.ledger)
         self._close_segments()
 
     def _close_segments(self) -> None:

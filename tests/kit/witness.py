@@ -6,6 +6,7 @@ What they have seen is held against any other place that says it has the same re
 import threading
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from zlib import crc32
 
@@ -14,8 +15,8 @@ from confluent_kafka import KafkaError, KafkaException, TopicPartition
 
 WAIT_S = 120
 VALUE_BYTES = 500
-_REST_S, _A_REST, _IN_WORK = 0.1, 10, 500
-_IN_ONE = 30
+_REST_S, _A_REST, _IN_WORK = 0.25, 25, 500
+_IN_ONE = 70
 """Records of a transaction."""
 _CLIENT = {
     "log_level": 0,
@@ -97,7 +98,7 @@ class Steady(_Writing):
 
     def _told(self, error: KafkaError | None, m: confluent_kafka.Message) -> None:
         if error is None:
-            self.ledger.take([_told(m)])
+            self.ledger.take(_acknowledged(m))
         else:
             self.ledger.failed.append(f"{m.key()!r}: {error}")
 
@@ -125,7 +126,7 @@ class Transactions(_Writing):
         """Raises KafkaException."""
         if self._producer is None:
             config = {"bootstrap.servers": self._cluster, "transactional.id": self.name}
-            self._producer = confluent_kafka.Producer({**_PRODUCER, **config, "transaction.timeout.ms": 60_000})
+            self._producer = confluent_kafka.Producer({**_PRODUCER, **config, "transaction.timeout.ms": WAIT_S * 1000})
             self._producer.init_transactions(WAIT_S)
         self._written.clear()
         self._producer.begin_transaction()
@@ -143,12 +144,13 @@ class Transactions(_Writing):
         """Abort, or begin as a new producer of the same id, which aborts what the old one left."""
         producer, self._producer = self._producer, None
         if producer is not None and error.args[0].txn_requires_abort():
-            producer.abort_transaction(WAIT_S)
-            self._producer = producer
+            with suppress(KafkaException):
+                producer.abort_transaction(WAIT_S)
+                self._producer = producer
 
     def _told(self, error: KafkaError | None, m: confluent_kafka.Message) -> None:
         if error is None:
-            self._written.append(_told(m))
+            self._written += _acknowledged(m)
 
 
 def _place(m: confluent_kafka.Message) -> tuple[Part, int]:
@@ -163,6 +165,11 @@ def _told(m: confluent_kafka.Message) -> tuple[Part, int, bytes]:
     key = m.key()
     assert isinstance(key, bytes)
     return (*_place(m), key)
+
+
+def _acknowledged(m: confluent_kafka.Message) -> list[tuple[Part, int, bytes]]:
+    """The answer to a batch that was sent twice may have no offset; the reader sees that record all the same."""
+    return [] if m.offset() is None else [_told(m)]
 
 
 class Reader:
@@ -180,7 +187,7 @@ class Reader:
                 "isolation.level": "read_committed",
                 "auto.offset.reset": "error",
                 "enable.partition.eof": True,
-                "fetch.wait.max.ms": 100,
+                "fetch.wait.max.ms": 500,
                 **_CLIENT,
             }
         )
@@ -228,23 +235,27 @@ class ReadingAlong(threading.Thread):
     def __init__(self, bootstrap: str, parts: Iterable[Part]) -> None:
         super().__init__(daemon=True)
         self.reader = Reader(bootstrap, parts)
-        self._enough = threading.Event()
+        self.enough = threading.Event()
         self._failed: BaseException | None = None
         self.start()
 
     def run(self) -> None:
         try:
-            while not self._enough.is_set():
+            while not self.enough.is_set():
                 self.reader.read()
         except BaseException as error:  # noqa: BLE001 - `finish` raises it
             self._failed = error
 
-    def finish(self, ends: Mapping[Part, int]) -> dict[Part, list[Row]]:
-        """All that it has read of each partition, at least up to *ends*."""
-        self._enough.set()
-        self.join(WAIT_S)
+    def check(self) -> None:
+        """Raises what has ended it."""
         if self._failed is not None:
             raise self._failed
+
+    def finish(self, ends: Mapping[Part, int]) -> dict[Part, list[Row]]:
+        """All that it has read of each partition, at least up to *ends*."""
+        self.enough.set()
+        self.join(WAIT_S)
+        self.check()
         self.reader.read_to(ends)
         self.reader.close()
         return self.reader.rows
@@ -270,23 +281,17 @@ def read_all(bootstrap: str, ends: Mapping[Part, int]) -> dict[Part, list[Row]]:
 
 
 def compare(found: Mapping[Part, list[Row]], seen: Mapping[Part, list[Row]], ledger: Ledger) -> int:
-    """Each record of *found* is as the reader has seen it, none is missing, twice or from elsewhere; how many.
-
-    *found* ends where it ends: nothing of what was acknowledged below may be missing.
-    """
+    """Each record of *found* is as the reader has seen it, none is missing, twice or from elsewhere; how many."""
     assert not ledger.failed, ledger.failed[:3]
     total = 0
     for part, rows in found.items():
-        end = rows[-1][0] + 1 if rows else 0
-        wanted = [row for row in seen[part] if row[0] < end]
+        wanted = seen[part]
         if rows != wanted:
             odd = sorted(set(rows) ^ set(wanted))[:5]
             raise AssertionError(f"{part}: {len(rows)} records, {len(wanted)} were read along; the first other: {odd}")
         there = {offset: key for offset, key, _ in rows}
         assert len(set(there.values())) == len(rows), f"{part}: a record is there twice"
-        lost = {
-            offset for offset, key in ledger.acknowledged[part].items() if offset < end and there.get(offset) != key
-        }
+        lost = {offset for offset, key in ledger.acknowledged[part].items() if there.get(offset) != key}
         assert not lost, f"{part}: acknowledged and not there: {sorted(lost)[:5]} of {len(lost)}"
         total += len(rows)
     return total

@@ -1,38 +1,25 @@
 """Tierers beside the three brokers of a real Kafka cluster: one bucket has every record once, whoever leads."""
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator, Mapping
+import threading
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager
-from itertools import pairwise
 from pathlib import Path
 
 import pytest
 from confluent_kafka import KafkaError, Producer
 
 from kit.cluster import Cluster, running
-from kit.kafka import START_S, Kafka
+from kit.kafka import START_S
+from kit.neighbour import KEYS, Neighbour
 from kit.tiers import until
 from tierd.base.clock import SystemClock
 from tierd.base.ids import PartitionId
-from tierd.config.model import Remote
 from tierd.remote.heads import read_head
-from tierd.remote.keys import Keys
 from tierd.remote.memory import MemoryStore
-from tierd.remote.open import Bucket
-from tierd.storage.batch import walk
-from tierd.storage.disk import PosixDisk
-from tierd.storage.records import iter_records
-from tierd.tiering.archive.survey import Survey
-from tierd.tiering.catalog import Catalog
-from tierd.tiering.options import TiererOptions
-from tierd.tiering.pausing import Pause
-from tierd.tiering.watching.beside import beside
-from tierd.tiering.watching.options import WatchOptions
-from tierd.tiering.watching.tierer import WatchTierer
 
 pytestmark = pytest.mark.kafka
-KEYS = Keys("p/")
-SMALL = {"internal_segment_bytes": 20_000, "file_delete_delay_ms": 1_000}
+SMALL = {"internal_segment_bytes": 20_000, "file_delete_delay_ms": 2_000}
 
 
 @pytest.fixture(scope="module")
@@ -42,82 +29,67 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield cluster
 
 
-class Neighbour:
-    """What runs beside one broker, without its process."""
-
-    def __init__(self, root: Path, store: MemoryStore, kafka: Kafka, node: int, bootstrap: str) -> None:
-        state = root / f"state-{node}"
-        state.mkdir(parents=True)
-        watch = WatchOptions(
-            log_dirs=(kafka.data,),
-            pin_dirs=(root / f"pins-{node}",),
-            pin_by_links=True,
-            pin_max_bytes=None,
-            include=("*",),
-            exclude=(),
-            compacted=False,
-            rescan_ms=100,
-            client={"bootstrap.servers": bootstrap},
-        )
-        options = TiererOptions(remote=Remote(url="file:/memory"), state_dir=state, node_id=node, watch=watch)
-        self.bucket = Bucket(store, KEYS, "memory:")
-        self.shown = Catalog.open(state / "catalog.sqlite")
-        self.survey = Survey(self.bucket, self.shown)
-        disk, clock = PosixDisk(), SystemClock()
-        self.tierer = WatchTierer(
-            options,
-            clock,
-            self.bucket,
-            Catalog.open(state / "copies.sqlite"),
-            beside(watch, node, disk, clock),
-            disk=disk,
-            settled_from=self.survey.settled_from,
-            forget=lambda _: None,
-        )
-
-    async def round(self) -> None:
-        """Look, copy all that may be copied, and let go of what the bucket has."""
-        tierer = self.tierer
-        await tierer.following.look()
-        while tierer.copying.under_way or any(tierer.copying.plan(part).segments for part in tierer.state.views):
-            await asyncio.sleep(0.01)
-        await tierer.publisher.tick()
-        await asyncio.to_thread(self.survey.look)
-        await tierer.following.look()
-
-    def records(self, part: PartitionId) -> Mapping[int, bytes]:
-        """Those that count, by offset, out of the bucket; the segments follow each other without a gap."""
-        rows = [row.remote for row in self.shown.segments(part)]
-        assert all(one.next_base == two.base for one, two in pairwise(rows))
-        found: dict[int, bytes] = {}
-        for row in rows:
-            raw = self.bucket.store.get(row.log_key)
-            for position, header in walk(raw):
-                batch = raw[position : position + header.size_bytes]
-                for record in iter_records(batch, header, row.stem):
-                    assert record.offset not in found
-                    found[record.offset] = record.value or b""
-        return found
-
-
 Neighbours = dict[int, Neighbour]
 
 
 @asynccontextmanager
-async def neighbours(root: Path, cluster: Cluster) -> AsyncIterator[Neighbours]:
+async def neighbours(root: Path, cluster: Cluster, topic: str) -> AsyncIterator[Neighbours]:
     store = MemoryStore(SystemClock())
-    found = {node: Neighbour(root, store, kafka, node, cluster.bootstrap) for node, kafka in cluster.nodes.items()}
+    found = {
+        node: Neighbour(root, store, kafka.data, node, cluster.bootstrap, topic)
+        for node, kafka in cluster.nodes.items()
+    }
     for one in found.values():
         await one.tierer.enter()
-    yield found
-    for one in found.values():
-        await one.tierer.close()
-        one.shown.close()
+    try:
+        yield found
+    finally:
+        for one in found.values():
+            await one.tierer.close()
+            one.shown.close()
 
 
 async def rounds(found: Neighbours) -> None:
     for one in found.values():
         await one.round()
+
+
+async def again_until(step: Callable[[], Awaitable[object]], done: Callable[[], object]) -> None:
+    """What the cluster has decided reaches its brokers one after the other."""
+    async with asyncio.timeout(START_S):
+        await step()
+        while not done():
+            await step()
+
+
+async def archive(found: Neighbours) -> None:
+    """Until nobody has anything pinned, and all have seen the heads."""
+    await again_until(lambda: rounds(found), lambda: not any(one.tierer.keeping.pins.parts for one in found.values()))
+    await rounds(found)
+
+
+async def pin(one: Neighbour) -> None:
+    """Until all that has closed is known to be stable."""
+    await again_until(one.pin, lambda: not one.tierer.keeping.pins.unsure_ends)
+
+
+def forget(cluster: Cluster, topic: str, below: int) -> None:
+    """Kafka's retention deletes these offsets everywhere."""
+
+    def is_gone() -> bool:
+        logs = (path for node in cluster.nodes.values() for path in (node.data / f"{topic}-0").glob("*.log*"))
+        return all(int(path.name[:20]) >= below for path in logs)
+
+    cluster.alter(topic, retention_bytes=30_000)
+    until("Kafka has deleted them", is_gone, timeout_s=START_S)
+    cluster.alter(topic, retention_bytes=-1)
+
+
+def must_have(one: Neighbour, part: PartitionId, sent: list[bytes]) -> None:
+    """All but what is in the active segment."""
+    kept = one.records(part)
+    assert kept == dict(enumerate(sent[: len(kept)]))
+    assert len(kept) >= len(sent) - 20
 
 
 def fill(cluster: Cluster, topic: str, first: int, count: int) -> list[bytes]:
@@ -138,18 +110,13 @@ def test_leaders_move_and_the_bucket_has_every_record_once(tmp_path: Path, clust
 
     async def run() -> None:
         sent: list[bytes] = []
-        async with neighbours(tmp_path, cluster) as found:
+        async with neighbours(tmp_path, cluster, "moving") as found:
             for leader in (1, 2, 3, 1):
                 cluster.lead("moving", 0, leader)
                 sent += fill(cluster, "moving", len(sent), 100)
-                await rounds(found)
-            await rounds(found)
+                await archive(found)
             for one in found.values():
-                kept = one.records(part)
-                assert list(kept) == list(range(len(kept)))
-                assert list(kept.values()) == sent[: len(kept)]
-                assert len(kept) > 360
-                assert one.tierer.keeping.pins.stock(part) is None
+                must_have(one, part, sent)
             stored = read_head(found[1].bucket.store, KEYS, "moving", part.topic_id, 0)
             assert stored is not None
             assert (stored.head.node, stored.head.epoch) == (1, cluster.partitions("moving")[0].leader_epoch)
@@ -157,45 +124,139 @@ def test_leaders_move_and_the_bucket_has_every_record_once(tmp_path: Path, clust
     asyncio.run(run())
 
 
-def test_what_kafka_deletes_while_nobody_copies_is_not_lost(tmp_path: Path, cluster: Cluster) -> None:
-    part = PartitionId(cluster.create("brief", retention_bytes=40_000, **SMALL), 0)
+def test_a_bucket_that_hangs_keeps_nothing_from_being_pinned(tmp_path: Path, cluster: Cluster) -> None:
+    part = PartitionId(cluster.create("brief", **SMALL), 0)
+    hangs, back = threading.Event(), threading.Event()
+
+    def hang(operation: str, key: str) -> None:
+        hangs.set()
+        back.wait()
 
     async def run() -> None:
-        async with neighbours(tmp_path, cluster) as found:
-            for one in found.values():
-                await one.tierer.pause(Pause(since_ms=0, why="a test"), dry=False)
-            sent: list[bytes] = []
-            for _ in range(5):
-                sent += fill(cluster, "brief", len(sent), 60)
-                for one in found.values():
-                    await one.tierer.following.look()
-            directory = cluster.nodes[1].data / "brief-0"
-            until("Kafka has deleted the first", lambda: not (directory / f"{0:020d}.log").exists())
-            for one in found.values():
-                await one.tierer.pause(None, dry=False)
-            await rounds(found)
-            kept = found[1].records(part)
-            assert list(kept.values()) == sent[: len(kept)]
-            assert len(kept) > 250
+        async with neighbours(tmp_path, cluster, "brief") as found:
+            leader = found[cluster.partitions("brief")[0].leader]
+            leader.store.before = hang
+            following = asyncio.create_task(leader.tierer.follow())
+            try:
+                assert await asyncio.to_thread(hangs.wait, START_S)
+                sent = await asyncio.to_thread(fill, cluster, "brief", 0, 200)
+                await asyncio.to_thread(forget, cluster, "brief", 100)
+            finally:
+                back.set()
+            await archive(found)
+            following.cancel()
+            await asyncio.wait({following})
+            must_have(leader, part, sent)
 
     asyncio.run(run())
 
 
-def test_a_topic_that_is_made_again_is_another(tmp_path: Path, cluster: Cluster) -> None:
+def test_what_the_leaders_tierd_has_missed_comes_from_a_followers(tmp_path: Path, cluster: Cluster) -> None:
+    part = PartitionId(cluster.create("missed", **SMALL), 0)
+    cluster.lead("missed", 0, 1)
+
+    async def run() -> None:
+        async with neighbours(tmp_path, cluster, "missed") as found:
+            sent = fill(cluster, "missed", 0, 60)
+            await archive(found)
+            sent += fill(cluster, "missed", len(sent), 200)
+            await pin(found[2])
+            await pin(found[3])
+            forget(cluster, "missed", 160)
+            await again_until(found[1].round, lambda: found[1].survey.look()[part.topic_id].partitions[0].awaited)
+            await archive(found)
+            sent += fill(cluster, "missed", len(sent), 60)  # the leader's next head keeps what was filled in
+            await archive(found)
+            must_have(found[1], part, sent)
+            assert await found[1].tierer.gaps.known() == ()
+
+    asyncio.run(run())
+
+
+def test_a_partition_that_moved_away_in_an_outage_is_archived_from_its_start(tmp_path: Path, cluster: Cluster) -> None:
+    part = PartitionId(cluster.create("moved", min_insync_replicas=1, **SMALL), 0)
+    cluster.reassign("moved", 0, [1])
+
+    async def run() -> None:
+        async with neighbours(tmp_path, cluster, "moved") as found:
+            sent = fill(cluster, "moved", 0, 200)
+            await pin(found[1])
+            forget(cluster, "moved", 100)
+            cluster.reassign("moved", 0, [2])
+            sent += fill(cluster, "moved", len(sent), 60)
+            await archive({2: found[2]})
+            assert found[2].survey.heads[part].log_start >= 100
+            await archive(found)
+            must_have(found[3], part, sent)
+            assert found[3].survey.heads[part].log_start == 0
+
+    asyncio.run(run())
+
+
+def test_a_topic_that_is_made_again_in_an_outage_is_another(tmp_path: Path, cluster: Cluster) -> None:
     old = PartitionId(cluster.create("again", **SMALL), 0)
 
     async def run() -> None:
-        async with neighbours(tmp_path, cluster) as found:
+        async with neighbours(tmp_path, cluster, "again") as found:
             before = fill(cluster, "again", 0, 100)
-            await rounds(found)
+            for one in found.values():
+                await pin(one)
             cluster.delete("again")
-            until("it is gone", lambda: not (cluster.nodes[1].data / "again-0").exists(), timeout_s=START_S)
+            until("it is gone", lambda: not any((one.data / "again-0").exists() for one in cluster.nodes.values()))
             new = PartitionId(cluster.create("again", **SMALL), 0)
             after = fill(cluster, "again", 1000, 100)
-            await rounds(found)
-            for part, sent in ((old, before), (new, after)):
-                kept = found[2].records(part)
-                assert list(kept.values()) == sent[: len(kept)]
-                assert len(kept) > 80
+            await archive(found)
+            must_have(found[2], old, before)
+            must_have(found[2], new, after)
+
+    asyncio.run(run())
+
+
+def test_what_the_limit_of_pins_gives_up_is_a_gap_on_record(tmp_path: Path, cluster: Cluster) -> None:
+    part = PartitionId(cluster.create("limited", **SMALL), 0)
+
+    async def run() -> None:
+        async with neighbours(tmp_path, cluster, "limited") as found:
+            leader = found[cluster.partitions("limited")[0].leader]
+            leader.tierer.keeping.max_bytes = 50_000
+            fill(cluster, "limited", 0, 200)
+            await pin(leader)
+            forget(cluster, "limited", 120)
+            await pin(leader)
+            assert 0 < leader.tierer.keeping.only_here_bytes <= 50_000
+            await again_until(leader.round, lambda: not leader.tierer.keeping.given_up)
+            await archive(found)
+            (gap,) = await leader.tierer.gaps.known()
+            assert (gap.start, gap.accepted, gap.who) == (0, True, "watch.pin.max.bytes")
+            assert min(leader.records(part)) == gap.stop
+
+    asyncio.run(run())
+
+
+@pytest.mark.full
+def test_what_an_unclean_election_drops_leaves_the_archive(tmp_path: Path, cluster: Cluster) -> None:
+    part = PartitionId(cluster.create("unclean", min_insync_replicas=1, **SMALL), 0)
+    cluster.reassign("unclean", 0, [1, 2])
+    cluster.lead("unclean", 0, 1)
+
+    async def run() -> None:
+        async with neighbours(tmp_path, cluster, "unclean") as found:
+            sent = fill(cluster, "unclean", 0, 70)
+            cluster.nodes[2].stop()
+            dropped = fill(cluster, "unclean", 5_000, 100)
+            await archive(found)
+            must_have(found[3], part, sent + dropped)
+            cluster.nodes[1].kill()
+            cluster.nodes[2].start()
+            assert cluster.elect_unclean("unclean", 0).leader == 2
+            sent += fill(cluster, "unclean", len(sent), 200)
+            await archive(found)
+            must_have(found[3], part, sent)
+            cluster.nodes[1].start()
+            until("it has cut its log", lambda: cluster.is_whole("unclean"), timeout_s=START_S)
+            cluster.lead("unclean", 0, 1)
+            sent += fill(cluster, "unclean", len(sent), 60)
+            await archive(found)
+            must_have(found[3], part, sent)
 
     asyncio.run(run())

@@ -101,7 +101,7 @@ QUESTIONS: list[m.Message] = [
     v.GetStored(3),
     v.StoredFound(3, (StoredRow("t", 1, 2),)),
     v.GetFleet(3),
-    v.FleetFound(3, (NODE,)),
+    v.FleetFound(3, (NODE,), {"orders-0": 1}),
     v.GetConditions(3),
     v.ConditionsFound(3, ("note",), (REFUSED,)),
     v.GetWhy(3, PART),

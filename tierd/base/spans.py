@@ -1,9 +1,20 @@
 """Half-open ranges of offsets: joined, and what they leave out. Pure."""
 
 from collections.abc import Iterable
+from dataclasses import dataclass
 
 Span = tuple[int, int]
 """Offsets [start, stop)."""
+
+
+@dataclass(frozen=True, slots=True)
+class Awaited:
+    """Offsets [start, stop) that a log lacks and may still get: readers wait before them."""
+
+    start: int
+    stop: int
+    stable_to: int
+    """Readers of committed records wait here: a transaction begins whose end may lie in them."""
 
 
 def runs(spans: Iterable[Span]) -> list[Span]:

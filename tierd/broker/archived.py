@@ -119,6 +119,7 @@ def logs_without_files(home: LogDirectory) -> MakeLog:
             log_start=one.log_start,
             local_start=one.readable_to,
             log_end=one.log_end,
+            last_stable=one.last_stable,
             epochs=[EpochEntry(entry.epoch, entry.start) for entry in one.epochs],
         )
 

@@ -188,9 +188,7 @@ class FetchPass:
         self, done: Round, place: tuple[int, int], partition: Partition, want: FetchPartition, committed: bool
     ) -> PartitionFetched:
         assert self._reads is not None
-        stop = partition.log.remote_end
-        if committed:
-            stop = min(stop, partition.log.last_stable)
+        stop = partition.log.remote_end(want.offset, committed=committed)
         if want.offset >= stop:
             return _row(partition, want, committed, None)  # another has yet to copy it: whoever waits is woken then
         if self._reads.away(partition):
@@ -268,7 +266,9 @@ def _refusal(partition: Partition, want: FetchPartition) -> ErrorCode:
     if known is not None and known != logged.leader_epoch:
         return ErrorCode.FENCED_LEADER_EPOCH if known < logged.leader_epoch else ErrorCode.UNKNOWN_LEADER_EPOCH
     if not logged.log_start <= want.offset <= logged.log_end:
-        return ErrorCode.OFFSET_OUT_OF_RANGE
+        # As a follower of Kafka's answers (KIP-392): out of range would make the consumer forget where it is.
+        not_yet = want.offset > logged.log_end and logged.may_lag
+        return ErrorCode.OFFSET_NOT_AVAILABLE if not_yet else ErrorCode.OFFSET_OUT_OF_RANGE
     return ErrorCode.NONE
 
 

@@ -133,8 +133,5 @@ def _nothing(part: PartitionId) -> ArchivedPartition:
 
 
 def _in_bucket(one: ArchivedPartition) -> InBucket:
-    if one.remote.start is None and one.remote.copied_to is None and one.remote.log_start is None:
-        return InBucket()
-    stable = one.log_end if one.open_from is None else min(max(one.open_from, one.log_start), one.log_end)
     epochs = tuple(EpochEntry(epoch.epoch, epoch.start) for epoch in one.epochs)
-    return InBucket(one.log_start, one.log_end, stable, epochs)
+    return InBucket(one.log_start, one.log_end, one.last_stable, epochs, one.awaited)

@@ -30,6 +30,8 @@ COLUMNS = (
 )
 _NUMBERS = 7
 """Columns below this one, but for the first, are numbers."""
+_OWNED = 4
+"""Partitions of a node that are named; `--json` has all."""
 _WIDEST, _MIN_WORDS = 40, 12
 
 
@@ -85,7 +87,10 @@ def _node(node: Mapping[str, Any], now_ms: int) -> str:
     if node["waiting_segments"]:
         since = age(now_ms - node["oldest_waiting_ms"])
         waits = f"{node['waiting_segments']} segments wait ({size(node['waiting_bytes'])}, the oldest for {since})"
-    said = f"node {node['node']} on {node['host']}, {age(now_ms - node['written_ms'])} ago: {waits}"
+    owns = ", ".join(node["owns"][:_OWNED]) or "nothing"
+    if len(node["owns"]) > _OWNED:
+        owns += f" and {len(node['owns']) - _OWNED} more"
+    said = f"node {node['node']} on {node['host']}, {age(now_ms - node['written_ms'])} ago: has {owns}; {waits}"
     return f"{said}; {node['trouble']}" if node["trouble"] else said
 
 

@@ -180,4 +180,7 @@ async def fleet(link: TierLink | None) -> list[dict[str, object]]:
             found: m.FleetFound = await link.call(m.GetFleet)
     except (RemoteUnavailable, TimeoutError):
         return []
-    return [asdict(one) for one in found.nodes]
+    return [
+        {**asdict(one), "owns": sorted(name for name, node in found.owners.items() if node == one.node)}
+        for one in found.nodes
+    ]

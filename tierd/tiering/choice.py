@@ -8,6 +8,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
 from tierd.base.ids import Uuid
+from tierd.remote.heads import Head
 from tierd.tiering.rows import CatalogSegment
 
 
@@ -29,6 +30,17 @@ class Lineage:
     """Segments that the head names."""
     faulty: frozenset[Uuid] = field(default_factory=frozenset)
     """Segments that are not whole in the bucket any more; each has a copy that is, or none."""
+    named_first: bool = False
+    """Several write at a time, and each lets go of its own files once the head names their offsets."""
+
+    @classmethod
+    def of(cls, head: Head | None, runs: Sequence[RunStart], faulty: Iterable[Uuid]) -> "Lineage":
+        if head is None:
+            return cls(runs=runs, faulty=frozenset(faulty))
+        named = frozenset(entry.segment_id for entry in head.entries)
+        return cls(
+            runs=runs, head_epoch=head.epoch, named=named, faulty=frozenset(faulty), named_first=head.node is not None
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +69,12 @@ def _fits_between(counting: list[CatalogSegment], segment: CatalogSegment) -> bo
 
 def _rank(segment: CatalogSegment, lineage: Lineage) -> tuple[int, bool, bool, Uuid]:
     segment_id = segment.remote.segment_id
-    return (-_last_epoch(segment), segment_id in lineage.faulty, segment_id not in lineage.named, segment_id)
+    return (
+        0 if lineage.named_first else -_last_epoch(segment),
+        segment_id in lineage.faulty,
+        segment_id not in lineage.named,
+        segment_id,
+    )
 
 
 def _last_epoch(segment: CatalogSegment) -> int:

@@ -79,7 +79,7 @@ class Copying:
         self._on_passed = on_passed
         threads = state.options.remote.copy_threads
         self._copies = ThreadPoolExecutor(threads, "copy")
-        self._tries = Tries(state, self._sent)
+        self.tries = Tries(state, self._sent)
         self._queue: OrderedDict[PartitionId, None] = OrderedDict()
         self._attempts: dict[PartitionId, Attempt] = {}
         self._running: set[asyncio.Task[None]] = set()
@@ -131,8 +131,12 @@ class Copying:
 
     def idle(self, part: PartitionId) -> tuple[SegmentView, ...]:
         """What waits for nothing but its turn or its next try; empty while a copy of *part* is under way."""
+        return () if self.is_busy(part) else self.plan(part).segments
+
+    def is_busy(self, part: PartitionId) -> bool:
+        """Whether a copy of it is under way."""
         attempt = self._attempts.get(part)
-        return () if attempt is not None and attempt.segment is not None else self.plan(part).segments
+        return attempt is not None and attempt.segment is not None
 
     def mends(self, part: PartitionId) -> tuple[SegmentView, ...]:
         """Segments to copy again, because the bucket has lost them."""
@@ -251,7 +255,7 @@ class Copying:
             await asyncio.wait({attempt.task})
         if not self._state.held or self._state.catalog.partition(part) is None:
             raise RemoteUnavailable("what the bucket has of this partition is not known yet")
-        await self._state.blocking(lambda: self._tries.settle(part))
+        await self._state.blocking(lambda: self.tries.settle(part))
         self._state.tell(part)
 
     def _done(self, task: asyncio.Task[None]) -> None:
@@ -260,7 +264,7 @@ class Copying:
             task.result()  # what is not handled in _copy is a bug: the loop's handler ends the process
         self._pump()
         if not self._running:
-            self._tries.buffers.trim()
+            self.tries.buffers.trim()
 
     # --- one copy ----------------------------------------------------------------------------------------------------
     async def _copy(self, view: PartitionView, segment: SegmentView, attempt: Attempt) -> None:
@@ -274,7 +278,7 @@ class Copying:
                     f"the head does not name [{last.remote.base}, {last.remote.next_base}) as empty"
                 )
             lost = {loss.segment_id for loss in state.losses.of(part)}
-            retired = await loop.run_in_executor(self._copies, lambda: self._tries.run(view, segment, lost))
+            retired = await loop.run_in_executor(self._copies, lambda: self.tries.run(view, segment, lost))
         except Abandoned:
             attempt.segment = None
             self._queue[part] = None  # for when a pause is over, which it may be already
@@ -339,7 +343,7 @@ class Copying:
                 attempt.timer.cancel()
         await asyncio.gather(*self._running, return_exceptions=True)
         self._copies.shutdown(wait=False, cancel_futures=True)
-        self._tries.close()
+        self.tries.close()
 
 
 def _failures(attempt: Attempt) -> str:

@@ -44,13 +44,13 @@ def differs_at(local: Sequence[EpochStart], remote: Iterable[RemoteSegment], sto
         end = min(segment.next_base, stop)
         turns = {one.start for one in (*local, *segment.epochs) if segment.base < one.start < end}
         for offset in sorted({segment.base, *turns} if segment.base < end else ()):
-            here, there = _epoch_at(local, offset), _epoch_at(segment.epochs, offset)
+            here, there = epoch_at(local, offset), epoch_at(segment.epochs, offset)
             if here is not None and there is not None and here != there:
                 return offset
     return None
 
 
-def _epoch_at(epochs: Sequence[EpochStart], offset: int) -> int | None:
+def epoch_at(epochs: Sequence[EpochStart], offset: int) -> int | None:
     at = bisect_right(epochs, offset, key=lambda one: one.start)
     return epochs[at - 1].epoch if at else None
 

@@ -21,6 +21,9 @@ class DroppedOffsets:
         self._gaps: By = {}
         self.now(kept or "{}")
 
+    def __bool__(self) -> bool:
+        return bool(self._gaps)
+
     def now(self, kept: str) -> None:
         """*kept* is durable."""
         self._gaps = {part: tuple(Gap(**gap) for gap in gaps) for part, gaps in json.loads(kept).items()}

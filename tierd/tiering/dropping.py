@@ -58,7 +58,7 @@ class Dropping:
     async def tick(self) -> None:
         """Go on with what was cut off, then look at each data directory."""
         state = self._state
-        if state.stopping or not state.held:
+        if state.stopping or not state.held or state.options.watch is not None:  # there pins go: `watching.keeping`
             return
         for view in list(state.views.values()):
             await self._finish(view)

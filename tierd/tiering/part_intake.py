@@ -68,15 +68,7 @@ class PartIntake:
         new = self._new(part, listed, head, known)
         if faults is None:
             faults = faults_of([*finished, *new], (info for one in listed for info in one.objects.values()))
-        choice = choose(
-            [*finished, *new],
-            Lineage(
-                runs=runs,
-                head_epoch=head.epoch if head else None,
-                named=frozenset(entry.segment_id for entry in head.entries) if head else frozenset(),
-                faulty=frozenset(faults),
-            ),
-        )
+        choice = choose([*finished, *new], Lineage.of(head, runs, faults))
         counted = [row for row in choice.counting if row.remote.segment_id not in known]
         if counted:
             self.catalog.finished(*counted)  # makes the partition's row, too: no row is there without its copied end

@@ -58,7 +58,8 @@ class Publisher:
 
     async def catch_up(self) -> bool:
         """As `tick`; True when all that was dirty is written: readers of the bucket see what the catalog has."""
-        topics, heads = self._state.catalog.topics(dirty=True), self._state.catalog.dirty_heads()
+        topics = self._state.catalog.topics(dirty=True)
+        heads = [part for part in self._state.catalog.dirty_heads() if self._state.looks_after(part)]
         if not topics and not heads:
             return True
         if not await self._state.owned():
@@ -110,6 +111,11 @@ class Publisher:
         if stored is not None and stored.head.gaps:
             self.on_gaps(part, stored.head.gaps)
         return True
+
+    async def forget(self, part: PartitionId) -> None:
+        """Its rows are about to be made anew: returns once no head is on its way that was made of the old ones."""
+        async with self._writing:
+            self._stored.pop(part, None)
 
     async def drop(self, partition: CatalogPartition) -> None:
         """The head, then the row, of a deleted topic's partition that has nothing else left. Raises TierdError."""
@@ -170,6 +176,8 @@ class Publisher:
 
     def _write_head(self, part: PartitionId) -> None:
         catalog, bucket = self._state.catalog, self._state.bucket
+        if not self._state.looks_after(part):
+            raise ClaimLost("it was let go while its head waited")
         catalog.head_taken(part)
         row = catalog.partition(part)
         if row is None:
@@ -242,7 +250,7 @@ class Publisher:
             gaps=joined(old.gaps if old else self.known_gaps(part), (*self._accepting.get(part, ()), *dropped)),
             entries=tuple(entry_of(one) for one in rows),
         )
-        return new
+        return state.checked_head(part, old, new)
 
 
 def joined(old: Sequence[Gap], new: Sequence[Gap]) -> tuple[Gap, ...]:

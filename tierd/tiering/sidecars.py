@@ -38,7 +38,7 @@ class Sidecars:
 def load(view: PartitionView, segment: SegmentView, walked: SegmentWalker) -> Sidecars:
     """All index files of a closed segment whose batches *walked* has seen. Blocking; raises CorruptFile or OSError."""
     offset, timestamp = _sparse(view, segment)
-    entries = _epochs(view.directory, segment, walked)
+    entries = _epochs(view.directory, segment, walked, view.log_start)
     return Sidecars(
         IndexFiles(
             offset=offset,
@@ -155,15 +155,16 @@ def _aborts_beside(directory: Path, segment: SegmentView, walked: SegmentWalker,
         os.close(fd)
 
 
-def _epochs(directory: Path, segment: SegmentView, walked: SegmentWalker) -> list[EpochEntry]:
+def _epochs(directory: Path, segment: SegmentView, walked: SegmentWalker, log_start: int) -> list[EpochEntry]:
     """All entries that begin before the segment's end; those of the batches where the file has none."""
     try:
         raw = (directory / EPOCHS_FILE).read_bytes()
         entries = [one for one in parse_epochs(raw, EPOCHS_FILE) if one.start_offset < segment.next_base]
     except (FileNotFoundError, CorruptFile):
         entries = []
-    known = {entry.epoch for entry in entries}
-    if all(seen.epoch in known for seen in walked.epochs):
+    known = {entry.epoch: entry.start_offset for entry in entries}
+    # A Kafka broker forgets the epochs below its own log start, which is not the archive's.
+    if all(seen.epoch in known and known[seen.epoch] <= max(seen.start, log_start) for seen in walked.epochs):
         return entries
     before = [entry for entry in entries if entry.epoch < walked.epochs[0].epoch]
     return before + [EpochEntry(seen.epoch, seen.start) for seen in walked.epochs]

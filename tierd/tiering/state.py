@@ -13,6 +13,7 @@ from tierd.base.ids import PartitionId, Uuid
 from tierd.config.state_files import PAUSED
 from tierd.remote import owner
 from tierd.remote.errors import ClaimLost
+from tierd.remote.heads import Head
 from tierd.remote.open import Bucket
 from tierd.remote.view import Claim, ClaimState, RemotePartition
 from tierd.storage.view import PartitionView
@@ -97,6 +98,10 @@ class TierState:
     def epoch_of(self, part: PartitionId) -> int:
         """The leader epoch under which segments, head and topic file are written."""
         return self.claim.epoch
+
+    def checked_head(self, part: PartitionId, old: Head | None, new: Head) -> Head:
+        """In a thread: what is written in the place of *old*, when the catalog comes to *new*."""
+        return new
 
     def looks_after(self, part: PartitionId) -> bool:
         """Whether what lies in the bucket of *part* is for this tierer to judge."""

@@ -210,6 +210,8 @@ class GetFleet:
 class FleetFound:
     call: int
     nodes: tuple[NodeReport, ...]
+    owners: dict[str, int]
+    """By the heads: for the name of each partition the broker beside which it was archived last."""
 
 
 VerbMessage = (

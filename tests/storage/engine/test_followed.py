@@ -11,8 +11,10 @@ from kit.followed import Beside
 from kit.logs import T0, Opened, Place, batch, by_time, fill, largest_timestamp, slice_bytes
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
+from tierd.base.spans import Awaited
 from tierd.storage.batch import walk
 from tierd.storage.errors import OffsetOutOfRange, ReadFailed, ReadOnly
+from tierd.storage.followed import InBucket
 from tierd.storage.header import TRANSACTIONAL
 from tierd.storage.log import Log
 from tierd.storage.metadata import encode_partition_metadata
@@ -134,7 +136,7 @@ def test_files_that_go_are_the_buckets(beside: Beside) -> None:
         if path.stem.isdecimal() and int(path.stem) < gone:
             path.unlink()
     assert slice_bytes(beside.log, 0) == b""
-    assert (beside.log.local_start, beside.log.log_start, beside.log.remote_end) == (gone, 0, gone)
+    assert (beside.log.local_start, beside.log.log_start, beside.log.remote_end(0, committed=False)) == (gone, 0, gone)
     must_agree(beside, gone)
     beside.log.follow(beside.partition())  # told before it was seen there, too
     assert beside.log.local_start == gone
@@ -189,7 +191,7 @@ def test_without_its_replica_the_end_stays_where_readers_are(beside: Beside) -> 
     beside.catch_up()
     beside.log.follow(None)
     log = beside.log
-    assert (log.local_start, log.remote_end, log.log_end) == (40, 30, 40)
+    assert (log.local_start, log.remote_end(0, committed=False), log.log_end) == (40, 30, 40)
     assert log.read(40, 100, committed=False) is EMPTY_SLICE
 
 
@@ -198,7 +200,23 @@ def test_offsets_that_another_has_yet_to_copy_are_waited_for(beside: Beside) -> 
     beside.writer.move_log_start(beside.writer._segments[2].base)
     beside.bucket_has(10)
     beside.catch_up()
-    assert beside.log.remote_end == 10 < beside.log.local_start
+    assert beside.log.remote_end(0, committed=False) == 10 < beside.log.local_start
+
+
+def test_readers_wait_before_a_hole_that_may_still_be_filled(beside: Beside) -> None:
+    log = beside.log
+    log.archived(InBucket(0, 90, 90, awaited=(Awaited(30, 50, stable_to=25),)))
+    assert [log.remote_end(offset, committed=False) for offset in (0, 40, 50)] == [30, 30, 90]
+    assert [log.remote_end(offset, committed=True) for offset in (0, 27, 50)] == [25, 25, 90]
+
+
+def test_a_replica_that_lacks_an_abort_gives_nothing_as_committed(beside: Beside) -> None:
+    """Its broker has died; the leader has aborted the transaction since."""
+    beside.writer.append(batch(2, producer=(7, 0, 0), attributes=TRANSACTIONAL), now_ms=T0, in_transaction=True)
+    beside.catch_up(end=3, stable=3)
+    assert beside.log.read(0, 10_000, committed=True) is EMPTY_SLICE
+    with pytest.raises(ReadFailed, match="not known here yet"):
+        beside.log.aborted(0, 2)
 
 
 def _transaction(log: Log, producer: int, sequence: int, *, commit: bool) -> None:

@@ -16,10 +16,11 @@ from tierd.remote.open import Bucket
 from tierd.storage import names
 from tierd.storage.batch import walk
 from tierd.storage.disk import PosixDisk
+from tierd.storage.snapshot import parse_snapshot
 from tierd.storage.txnindex import parse_txn_index
 from tierd.tiering.intake import list_segments, row_of
 from tierd.tiering.segments import RemoteSegment
-from tierd.tiering.watching.cuts import cut_tail, fetch_good_part
+from tierd.tiering.watching.cuts import cut_out, fetch_good_part
 
 RECORDED = golden("kafka") / "clean" / "txn-0"
 
@@ -31,7 +32,7 @@ def test_the_end_of_a_segment_is_its_last_batches_with_their_aborts(tmp_path: Pa
     aborts = parse_txn_index((RECORDED / names.txn_index_file(segment.base)).read_bytes())
     for header in [header for _, header in walk(raw)][1:]:
         start, folder = header.base_offset, tmp_path / str(header.base_offset)
-        cut = cut_tail(PosixDisk(), RECORDED, folder, segment, start)
+        cut = cut_out(PosixDisk(), RECORDED, folder, segment, start, segment.next_base)
         made = (folder / names.log_file(start)).read_bytes()
         assert (cut.base, cut.next_base, cut.size_bytes) == (start, segment.next_base, len(made))
         assert raw.endswith(made)
@@ -42,13 +43,27 @@ def test_the_end_of_a_segment_is_its_last_batches_with_their_aborts(tmp_path: Pa
         assert (folder / names.snapshot_file(segment.next_base)).exists()
 
 
+def test_the_middle_of_a_segment_has_the_aborts_and_open_transactions_of_its_own_end(tmp_path: Path) -> None:
+    closed = view_of(RECORDED, TopicSettings()).closed
+    segment = next(one for one in closed if (RECORDED / names.txn_index_file(one.base)).exists())
+    abort, *_ = parse_txn_index((RECORDED / names.txn_index_file(segment.base)).read_bytes())
+    headers = [header for _, header in walk((RECORDED / names.log_file(segment.base)).read_bytes())]
+    start, stop = headers[1].base_offset, abort.marker_offset
+    cut_out(PosixDisk(), RECORDED, tmp_path, segment, start, stop)
+    made = [header for _, header in walk((tmp_path / names.log_file(start)).read_bytes())]
+    assert made == [header for header in headers[1:] if header.base_offset < stop]
+    assert not (tmp_path / names.txn_index_file(start)).exists()
+    producers = parse_snapshot((tmp_path / names.snapshot_file(stop)).read_bytes())
+    assert abort.first_offset in {one.txn_first_offset for one in producers}
+
+
 def test_no_batch_is_cut_through(tmp_path: Path) -> None:
     recorded = golden("kafka") / "clean" / "codec-none-0"
     segment = view_of(recorded, TopicSettings()).closed[0]
     raw = (recorded / names.log_file(segment.base)).read_bytes()
     long = next(header for _, header in walk(raw) if header.next_offset - header.base_offset > 1)
     with pytest.raises(CorruptFile, match="a batch lies across"):
-        cut_tail(PosixDisk(), recorded, tmp_path / "cut", segment, long.base_offset + 1)
+        cut_out(PosixDisk(), recorded, tmp_path / "cut", segment, long.base_offset + 1, segment.next_base)
 
 
 def test_the_beginning_of_a_segment_comes_out_of_the_bucket(tmp_path: Path) -> None:

@@ -1,6 +1,7 @@
 """What follows from what Kafka's directories and its cluster say: pure decisions."""
 
 import asyncio
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -12,7 +13,7 @@ from tierd.tiering.watching.ends import EndsBook
 from tierd.tiering.watching.known import Known
 from tierd.tiering.watching.telling import Telling, followed
 from tierd.tiering.watching.values import ClusterTopic, Ends, Placement, Replica, Stock
-from tierd.tiering.watching.views import across
+from tierd.tiering.watching.views import across, in_a_row
 
 PART = PartitionId(Uuid(b"t" * 16), 0)
 HERE = Path("/kafka/orders-0")
@@ -50,9 +51,17 @@ def test_a_broker_leads_what_the_cluster_says_under_this_very_id() -> None:
     assert not known(topics(None)).leads(REPLICA)
     assert not known(topics(2, Uuid(b"n" * 16))).leads(REPLICA)
     assert not known({}).leads(REPLICA)
-    assert not known(topics(1)).is_deleted(REPLICA)
-    assert known(topics(2, Uuid(b"n" * 16))).is_deleted(REPLICA)
-    assert known({}).is_deleted(REPLICA)
+    assert not known(topics(1)).is_current(REPLICA)  # it is not in sync
+    assert known(topics(None)).is_current(REPLICA)
+
+
+def test_the_copier_sees_nothing_that_overlaps_or_can_never_be_stable() -> None:
+    pinned = stock((0, 10), (10, 20), (15, 30), (30, 40))
+    assert in_a_row(pinned, 0).spans == [(0, 10), (10, 20)]
+    assert in_a_row(pinned, 5).spans == []
+    assert in_a_row(pinned, 30).spans[-1] == (30, 40)
+    dropped = replace(stock((0, 10), (10, 20), (30, 40)), unsure=frozenset({10, 30}), joined_from=30)
+    assert in_a_row(dropped, 0).spans == [(0, 10), (30, 40)]
 
 
 def test_ends_are_asked_for_while_somebody_writes_and_once_more() -> None:

@@ -3,6 +3,7 @@
 import json
 import shutil
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -11,7 +12,7 @@ from kit.golden import golden
 from tierd.base.ids import TopicPartition
 from tierd.storage import names
 from tierd.storage.checkpoints import encode_checkpoint
-from tierd.tiering.watching.offline import offline_ends
+from tierd.tiering.watching.offline import fitting, offline_ends
 from tierd.tiering.watching.scan import Look, scan
 from tierd.tiering.watching.values import Ends, Replica
 
@@ -74,3 +75,12 @@ def test_a_rotten_snapshot_stops_its_partition_only(hanging: Path) -> None:
     for snapshot in (hanging / str(HANGING)).glob("*.snapshot"):
         snapshot.write_bytes(b"rotten")
     assert _ends(hanging).keys() == {TopicPartition("txn", 0)}
+
+
+def test_a_new_leaders_ends_are_not_those_of_a_replica_that_has_not_heard_of_it(hanging: Path) -> None:
+    """What it has above its own high watermark may be the old leader's, which nobody acknowledged."""
+    replicas, own = _replicas(hanging), _ends(hanging)[HANGING]
+    further = replace(own, high_watermark=own.high_watermark + 1)
+    assert fitting(replicas, {HANGING: further})
+    assert fitting(replicas, {HANGING: replace(own, leader_epoch=own.leader_epoch + 1)})
+    assert not fitting(replicas, {HANGING: replace(further, leader_epoch=own.leader_epoch + 1)})

@@ -14,7 +14,7 @@ from tierd.storage.disk import PosixDisk
 from tierd.storage.metadata import encode_partition_metadata
 from tierd.storage.names import index_file, log_file, snapshot_file
 from tierd.tiering.watching.holding import Descriptors, Holder, Links
-from tierd.tiering.watching.pins import beyond
+from tierd.tiering.watching.pins import oldest
 
 
 @pytest.fixture
@@ -58,12 +58,12 @@ def test_what_kafka_deletes_is_still_there(watched: Watched, holder: Holder) -> 
 def test_what_is_let_go_is_gone_and_what_is_not_wanted_never_came(watched: Watched, holder: Holder) -> None:
     pins, replica = watched.pins(holder=holder), watched.look()
     closed = replica.bases[:-1]
-    pins.pin(replica, above=closed[2])
+    pins.pin(replica, [(0, closed[2])])
     assert bases_of(pins) == list(closed[2:])
-    pins.unpin(PART, below=closed[3] + 1)
+    pins.unpin(PART, [(0, closed[3] + 1)])
     assert bases_of(pins) == list(closed[3:])
     assert not stock_of(pins).directory.joinpath(index_file(closed[2])).exists()
-    pins.unpin(PART, below=replica.bases[-1])
+    pins.unpin(PART, [(0, replica.bases[-1])])
     assert pins.parts == ()
     assert list(watched.pin_dir.iterdir()) == []
     assert len(contents(replica.directory, *closed)) == len(closed)
@@ -172,18 +172,17 @@ def test_moved_to_another_log_directory(watched: Watched) -> None:
     pins, replica = watched.pins(), watched.look()
     other = watched.root / "other"
     pins.places = {**pins.places, other: watched.root / "other.tierd-pins"}
-    pins.pin(replica)
+    pins.pin(replica, stable_to=replica.bases[1])
+    before = contents(replica.directory, *replica.bases[:-1])
     watched.delete(replica.bases[0])
     other.mkdir()
     shutil.move(watched.directory, other)
     moved = replace(replica, directory=other / replica.directory.name, bases=replica.bases[1:])
-    assert not pins.pin(moved)
-    assert bases_of(pins) == list(replica.bases[:-1])
-    pins.unpin(PART, below=replica.bases[1])
-    assert pins.pin(moved)
+    pins.pin(moved)
     stock = stock_of(pins)
     assert stock.directory.is_relative_to(watched.root / "other.tierd-pins")
-    assert [one.base for one in stock.closed] == list(replica.bases[1:-1])
+    assert contents(stock.directory, *bases_of(pins)) == before
+    assert [one.base for one in stock.stable.closed] == [replica.bases[0]]
     assert list(watched.pin_dir.iterdir()) == []
 
 
@@ -191,8 +190,38 @@ def test_the_oldest_go_when_there_is_a_limit(watched: Watched) -> None:
     pins, replica = watched.pins(), watched.look()
     pins.pin(replica)
     watched.delete(*replica.bases[:4])
+    pins.pin(watched.look())
     held = pins.only_here()
-    assert beyond(held, None) == {}
-    assert beyond(held, sum(one.disk_bytes for one in held)) == {}
-    assert beyond(held, sum(one.disk_bytes for one in held[2:])) == {PART: replica.bases[2]}
-    assert beyond(held, 0) == {PART: replica.bases[4]}
+    assert [one.view.base for one in held] == list(replica.bases[:4])
+    assert oldest(held, 0) == []
+    assert oldest(held, held[0].disk_bytes + 1) == held[:2]
+
+
+def test_what_is_stable_stays_so_when_kafka_has_nothing_of_it_any_more(watched: Watched) -> None:
+    pins, replica = watched.pins(), watched.look()
+    pins.pin(replica, stable_to=replica.bases[2] + 1)
+    assert pins.unsure_ends == {PART: replica.bases[3]}
+    shutil.rmtree(watched.directory)
+    assert [one.base for one in stock_of(watched.pins()).stable.closed] == list(replica.bases[:2])
+
+
+def test_the_end_of_a_log_that_a_replica_has_dropped_never_becomes_stable(watched: Watched) -> None:
+    """It was so far behind that it began anew: nobody can tell whether its last records were acknowledged."""
+    pins, replica = watched.pins(), watched.look()
+    bases = replica.bases
+    pins.pin(replace(replica, bases=bases[:3]), stable_to=bases[1])
+    watched.delete(*bases[:3])
+    pins.pin(watched.look(), stable_to=bases[-1])
+    assert stock_of(pins).unsure == {bases[1]}
+    assert pins.unsure_ends == {}
+    pins.unpin(PART, [(bases[3], bases[-1])])
+    assert bases_of(pins) == list(bases[:2])
+
+
+def test_the_empty_segment_with_which_a_new_replica_began_stands_for_no_offsets(watched: Watched) -> None:
+    bases = watched.look().bases
+    watched.delete(*bases[:2])
+    (watched.directory / f"{log_file(0)}.deleted").touch()
+    pins = watched.pins()
+    pins.pin(watched.look())
+    assert bases_of(pins) == list(bases[2:-1])

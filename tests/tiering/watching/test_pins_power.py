@@ -74,7 +74,7 @@ def test_let_go_is_let_go(broker: Path, tmp_path: Path) -> None:
     """What comes back after a cut is whole, and goes the next time."""
 
     def work(pins: Pins, replica: Replica) -> None:
-        pins.unpin(replica.id, below=replica.bases[-1])
+        pins.unpin(replica.id, [(0, replica.bases[-1])])
 
     pinned = tmp_path / "pinned"
     shutil.copytree(broker, pinned)

@@ -69,6 +69,15 @@ class Keeper:
     def bucket(self) -> Bucket:
         return self._survey.bucket
 
+    @property
+    def owners(self) -> dict[str, int]:
+        """See `FleetFound`."""
+        return {
+            f"{self._shown[part.topic_id].name}-{part.partition}": head.node
+            for part, head in self._survey.heads.items()
+            if head.node is not None and part.topic_id in self._shown
+        }
+
     async def open(self) -> tuple[ArchivedTopic, ...]:
         """All topics. Raises StartRefused where nobody has ever written, RemoteUnavailable, DiskFull."""
         await self._look()
@@ -84,15 +93,15 @@ class Keeper:
         await self._look()
         self._say(self._survey.lacks)
 
-    async def run(self) -> None:
-        """Raises what nobody expected."""
+    async def run(self, *, by_heads: bool = False) -> None:
+        """Raises what nobody expected. *by_heads*: see `Survey.look`; once a day all is listed all the same."""
         a_day = max(1, round(_DAY_S / self._interval_s))
         for looks in count():
             if looks % a_day == 0:
                 await asyncio.to_thread(self.tell_traps)
             await asyncio.sleep(self._interval_s)
             try:
-                await self._look()
+                await self._look(by_heads=by_heads and (looks + 1) % a_day > 0)
             except TierdError as error:
                 self._has_failed(error)
             else:
@@ -122,9 +131,9 @@ class Keeper:
             self._some.clear()
         return topics, gone, self._trouble
 
-    async def _look(self) -> None:
+    async def _look(self, *, by_heads: bool = False) -> None:
         try:
-            topics = await asyncio.to_thread(self._survey.look)
+            topics = await asyncio.to_thread(self._survey.look, by_heads=by_heads)
         finally:
             changes = self._survey.changes()
             for segment_id in changes.gone:

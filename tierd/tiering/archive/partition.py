@@ -2,12 +2,12 @@
 
 import json
 import logging
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
 
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
-from tierd.base.spans import runs
+from tierd.base.spans import Awaited, Span, runs, uncovered
 from tierd.remote.errors import KeyMissing, NotFound
 from tierd.remote.heads import Head, HeadEntry
 from tierd.remote.keys import ObjectKind, SegmentName
@@ -16,6 +16,7 @@ from tierd.remote.open import Bucket
 from tierd.remote.view import ArchivedPartition, RemotePartition
 from tierd.storage.epochs import parse_epochs
 from tierd.storage.snapshot import parse_snapshot
+from tierd.storage.view import Seed
 from tierd.tiering.archive.lineage import belongs, holes, newest, told, without_contained
 from tierd.tiering.catalog import Catalog
 from tierd.tiering.choice import Lineage, RunStart, choose
@@ -67,13 +68,27 @@ class PartitionLook:
         counting, history = self._counting(part, rows, head, runs)
         gone, rearranged = self._remember(part, rows, counting, known)
         end = self._end([found for found in listed if found.name.segment_id not in rows], counting, head)
+        shown = _shown(part, counting, history, head, end)
+        if head is not None and head.node is not None:
+            shown = replace(shown, awaited=tuple(self._awaited(shown.remote.lost, counting, head)))
         return Taken(
-            _shown(part, counting, history, head, end),
+            shown,
             max((row.remote.append_ms for row in counting), default=0),
             gone,
             rearranged,
             () if head is None else _settled(counting, head),
         )
+
+    def _awaited(self, lost: Sequence[Span], counting: Sequence[CatalogSegment], head: Head) -> Iterator[Awaited]:
+        accepted = [(gap.start, gap.stop) for gap in head.gaps]
+        for start, stop in (one for hole in lost for one in uncovered(accepted, *hole)):
+            try:
+                open_from = _open_from(
+                    seed_of(self.bucket, [row.remote for row in counting if row.remote.base < start])
+                )
+            except KeyMissing:
+                open_from = None  # nobody reads that segment either
+            yield Awaited(start, stop, start if open_from is None else open_from)
 
     def _rows(
         self, listed: Sequence[Found], head: Head | None, known: dict[Uuid, CatalogSegment]
@@ -118,12 +133,7 @@ class PartitionLook:
         entries = head.entries if head else ()
         # What the head names keeps its range, whole or not: nothing else stands for it.
         missing = [self._named(head, one) for one in entries if head and one.segment_id not in rows]
-        lineage = Lineage(
-            runs=runs,
-            head_epoch=head.epoch if head else None,
-            named=frozenset(one.segment_id for one in entries),
-            faulty=frozenset(row.remote.segment_id for row in missing),
-        )
+        lineage = Lineage.of(head, runs, (row.remote.segment_id for row in missing))
         chosen = choose([*rows.values(), *missing], lineage).counting
         counting = [row for row in chosen if row.remote.segment_id in rows]
         last = newest(row for row in counting if row.remote.size_bytes)
@@ -142,8 +152,7 @@ class PartitionLook:
             log.warning("epochs of a partition are those of its manifests: %s", error)
             return History(told(rows))
         found = [(entry.epoch, entry.start_offset) for entry in parse_epochs(seed.leader_epochs)]
-        firsts = [one.txn_first_offset for one in parse_snapshot(seed.snapshot) if one.txn_first_offset is not None]
-        open_from = min(firsts, default=None)
+        open_from = _open_from(seed)
         self.catalog.put(key, json.dumps({"segment": segment_id, "epochs": found, "open_from": open_from}))
         return History(tuple(EpochStart(epoch, start) for epoch, start in found), open_from)
 
@@ -192,10 +201,15 @@ class PartitionLook:
             return 0
 
 
+def _open_from(seed: Seed) -> int | None:
+    firsts = (one.txn_first_offset for one in parse_snapshot(seed.snapshot))
+    return min((first for first in firsts if first is not None), default=None)
+
+
 def _settled(counting: Sequence[CatalogSegment], head: Head) -> tuple[tuple[int, int], ...]:
     named = {entry.segment_id for entry in head.entries}
     whole = [(row.remote.base, row.remote.next_base) for row in counting if row.remote.segment_id in named]
-    return tuple(runs([(0, head.log_start), *whole]))
+    return tuple(runs([(0, head.released_to), *whole]))
 
 
 def _differs(row: CatalogSegment, seen: CatalogSegment | None) -> bool:

@@ -70,15 +70,16 @@ class ArchiveProcess(Process):
         return m.ArchiveOpened(message.call, topics)
 
     def _looked(self, task: "asyncio.Task[None]") -> None:
-        if not task.cancelled():
-            self.fatal(task.exception())
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self.fatal(error)
 
     async def _next(self, message: m.NextArchive) -> m.Message:
         return m.ArchiveNews(message.call, *await self._open_keeper().news())
 
     async def _fleet(self, message: v.GetFleet) -> v.FleetFound:
-        bucket = self._open_keeper().bucket
-        return v.FleetFound(message.call, await asyncio.to_thread(lambda: tuple(read_nodes(bucket.store, bucket.keys))))
+        keeper = self._open_keeper()
+        nodes = await asyncio.to_thread(lambda: tuple(read_nodes(keeper.bucket.store, keeper.bucket.keys)))
+        return v.FleetFound(message.call, nodes, keeper.owners)
 
     def _open_keeper(self) -> Keeper:
         if self._keeper is None:

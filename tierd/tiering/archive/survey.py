@@ -12,6 +12,7 @@ from typing import TypeVar
 
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
+from tierd.base.spans import Span
 from tierd.config.topic import MAX_PARTITIONS
 from tierd.remote.archive_id import check_archive, read_archive
 from tierd.remote.heads import HEAD, Head
@@ -65,6 +66,8 @@ class Survey:
     """Tombstones that the last look has shown."""
     left_of_deleted: frozenset[PartitionId] = frozenset()
     """Of their partitions those that still have objects."""
+    heads: Mapping[PartitionId, Head] = field(default_factory=dict)
+    """As the last look that came to its end has shown them."""
     _claims: Documents[OwnerClaim] = field(init=False)
     _files: Documents[TopicFile] = field(init=False)
     _heads: Documents[Head] = field(init=False)
@@ -83,19 +86,23 @@ class Survey:
         found, self._changes = self._changes, Changes()
         return found
 
-    def look(self) -> dict[Uuid, ArchivedTopic]:
-        """All topics. Raises WrongBucket, RemoteUnavailable, DiskFull; what was known before still holds then."""
+    def look(self, *, by_heads: bool = False) -> dict[Uuid, ArchivedTopic]:
+        """All topics. Raises WrongBucket, RemoteUnavailable, DiskFull; what was known before still holds then.
+
+        *by_heads*: a partition whose head is as it was is not listed again, unless some have none.
+        """
         self._check_archive()
         keys = self.bucket.keys
         claims = [claim for _, claim in sorted(self._claims.look(self._listed(keys.owner_folder, OwnerKey)).items())]
         files = self._files.look(self._listed(keys.topics_folder, TopicFileKey))
         heads = self._heads.look(self._listed(keys.partitions_folder, HeadKey))
-        by_part = self._segments()
         by_head = {
             PartitionId(head.topic_id, head.partition): head
             for key, head in heads.items()
             if key == keys.head(head.topic, head.topic_id, head.partition) and head.partition < MAX_PARTITIONS
         }
+        same = self._unchanged(by_head) if by_heads else {}
+        by_part = self._segments([head for part, head in by_head.items() if part not in same] if same else None)
         own = [file for key, file in files.items() if key == keys.topic_file(file.topic, file.topic_id)]
         self.deleted = tuple(file for file in own if file.deleted_ms is not None)
         gone = {file.topic_id for file in self.deleted}
@@ -103,17 +110,18 @@ class Survey:
         topics = _topics(own, by_head.values(), by_part)
         if not topics and self.catalog.partitions():
             raise RemoteUnavailable(f"{self.bucket.url} shows no topic any more: is what should be there mounted?")
-        parts = [(part, by_part.get(part, []), by_head.get(part)) for part in {*by_part, *by_head}]
+        parts = [(part, by_part.get(part, []), by_head.get(part)) for part in {*by_part, *by_head} - same.keys()]
         alive = [one for one in parts if one[0].topic_id in topics]
         taken = dict(self._all(lambda one: (one[0], self._take(*one, claims)), alive))
+        taken |= {part: one for part, one in same.items() if part.topic_id in topics}
+        self.heads = by_head
         self._drop({row.part for row in self.catalog.partitions()} - set(taken))
         return _named(topics, taken)
 
-    def settled_from(self, part: PartitionId, start: int) -> int:
-        """Up to where all offsets from *start* on are in the bucket for good (`Taken.settled`); *start*: none are."""
+    def settled(self, part: PartitionId) -> tuple[Span, ...]:
+        """The offsets that are in the bucket for good (`Taken.settled`). Any thread."""
         taken = self._taken.get(part)
-        ranges = () if taken is None else taken[1].settled
-        return next((stop for first, stop in ranges if first <= start < stop), start)
+        return () if taken is None else taken[1].settled
 
     @property
     def has_owner(self) -> bool:
@@ -140,10 +148,18 @@ class Survey:
         keys = self.bucket.keys
         return [info for info in self.bucket.store.list(folder) if isinstance(keys.parse(info.key), kind)]
 
-    def _segments(self) -> dict[PartitionId, list[Found]]:
-        """Every stem of every topic, by partition and base."""
+    def _unchanged(self, heads: Mapping[PartitionId, Head]) -> dict[PartitionId, Taken]:
+        if self._taken.keys() - heads.keys():
+            return {}
+        return {part: taken for part, (_, taken) in self._taken.items() if heads[part] is self.heads.get(part)}
+
+    def _segments(self, only: Iterable[Head] | None) -> dict[PartitionId, list[Found]]:
+        """Every stem of every topic, or *only* of these partitions, by partition and base."""
         store, keys = self.bucket.store, self.bucket.keys
-        folders = [one for one in store.list_folders(keys.prefix) if keys.parse_topic_folder(one) is not None]
+        if only is None:
+            folders = [one for one in store.list_folders(keys.prefix) if keys.parse_topic_folder(one) is not None]
+        else:
+            folders = [keys.partition_folder(head.topic, head.topic_id, head.partition) for head in only]
         by_part: dict[PartitionId, list[Found]] = defaultdict(list)
         for found in self._all(lambda folder: list_segments(store, keys, folder), folders):
             for one in found:

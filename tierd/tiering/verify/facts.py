@@ -86,12 +86,7 @@ def judge(facts: PartitionFacts) -> Judged:
     """Which segments count (by the rule of every reader), and what is wrong with them as a whole."""
     head = facts.head
     seen = {one.row.remote.segment_id: one for one in facts.segments}
-    lineage = Lineage(
-        runs=facts.runs,
-        head_epoch=head.epoch if head else None,
-        named=frozenset(entry.segment_id for entry in head.entries) if head else frozenset(),
-        faulty=frozenset(segment_id for segment_id, one in seen.items() if one.missing()),
-    )
+    lineage = Lineage.of(head, facts.runs, (segment_id for segment_id, one in seen.items() if one.missing()))
     rows = choose([one.row for one in facts.segments], lineage).counting
     start = head.log_start if head else rows[0].remote.base if rows else None
     counting = tuple(seen[row.remote.segment_id] for row in rows if start is None or row.remote.next_base > start)

@@ -42,6 +42,8 @@ def beside(options: WatchOptions, node_id: int, disk: Disk, clock: Clock) -> Bes
         make_folder(disk, place)
         if options.pin_by_links and (why := why_no_links(disk, log_dir, place)) is not None:
             raise StartRefused(why)
+        how = "hard links work" if options.pin_by_links else "descriptors are kept open"
+        log.info("pins: %s", how, extra={"log_dir": str(log_dir), "pin_dir": str(place)})
     locks = tuple(DirectoryLock(place) for place in places.values())
     pins = Pins(disk, Links(disk) if options.pin_by_links else Descriptors(disk), places)
     pins.load()

@@ -26,10 +26,15 @@ def enter(bucket: Bucket, catalog: Catalog, cluster_id: str, now_ms: int) -> Non
             f"{bucket.url} is the archive of the Kafka cluster {found.kafka_cluster}, this broker is of {cluster_id}:"
             " check --remote; another cluster needs a prefix of its own"
         )
+    require_unclaimed(bucket)
+    catalog.put(ARCHIVE, str(found.archive_id))
+
+
+def require_unclaimed(bucket: Bucket) -> None:
+    """Raises StartRefused when a tierd has the bucket that has the logs itself; RemoteUnavailable."""
     claim = owner.newest_claim(bucket.store, bucket.keys)
     if claim is not None and claim.topics:
         raise StartRefused(
             f"{bucket.url} is claimed by a tierd that has the logs itself ({claim.describe()}): an archive beside a"
             " Kafka cluster needs a prefix of its own"
         )
-    catalog.put(ARCHIVE, str(found.archive_id))

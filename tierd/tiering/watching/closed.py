@@ -5,6 +5,7 @@ from pathlib import Path
 
 from tierd.base.errors import CorruptFile
 from tierd.storage import names
+from tierd.storage.header import HEADER_BYTES, BatchHeader, parse_header
 from tierd.storage.index import ENTRY_BYTES as OFFSET_ENTRY_BYTES
 from tierd.storage.index import OffsetIndex
 from tierd.storage.log_read import heads
@@ -23,28 +24,33 @@ def look_at(directory: Path, base: int, next_base: int | None, *, holes: bool = 
     """
     path = directory / names.log_file(base)
     facts = os.stat(path)
-    end = None if holes and next_base is not None else _end(directory, path, base, facts.st_size)
+    last = None if holes and next_base is not None else _last_batch(directory, base, facts.st_size)
     return SegmentView(
         base=base,
-        next_base=end or next_base or base,
+        next_base=next_base or base if last is None else last.next_offset,
         size_bytes=facts.st_size,
         largest_timestamp_ms=_largest_ms(directory, base),
         append_ms=facts.st_mtime_ns // 1_000_000,
     )
 
 
-def _end(directory: Path, path: Path, base: int, size_bytes: int) -> int | None:
-    """The offset after the last batch; None when there is none, or when it is damaged: the copier will say so."""
+def last_epoch(directory: Path, segment: SegmentView) -> int | None:
+    """The leader epoch of its last batch; None as `_last_batch`. Raises OSError."""
+    last = _last_batch(directory, segment.base, segment.size_bytes)
+    return None if last is None else last.leader_epoch
+
+
+def _last_batch(directory: Path, base: int, size_bytes: int) -> BatchHeader | None:
+    """None when there is none, or when the log is damaged: the copier will say so."""
+    path = directory / names.log_file(base)
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         for position in dict.fromkeys((_last_indexed(directory, base, size_bytes), 0)):
-            end = None
             try:
-                for _, _, last, _ in heads(fd, position, size_bytes, str(path)):
-                    end = last + 1
+                at = max((head[0] for head in heads(fd, position, size_bytes, str(path))), default=None)
+                return None if at is None else parse_header(os.pread(fd, HEADER_BYTES, at), 0, str(path))
             except CorruptFile:
                 continue  # the index leads astray, or the log is damaged
-            return end
         return None
     finally:
         os.close(fd)

@@ -5,6 +5,7 @@ Made in a folder of tierd's where nothing else lies; made anew after a crash. Bl
 
 import os
 import shutil
+from dataclasses import replace
 from pathlib import Path
 
 from tierd.base.disk import Disk
@@ -19,35 +20,32 @@ from tierd.tiering.restore.pieces import piece_below, whole
 from tierd.tiering.restore.segment import fetch_segment
 from tierd.tiering.segments import RemoteSegment
 from tierd.tiering.sidecars import EPOCHS_FILE
+from tierd.tiering.snapshots import snapshot_at
+from tierd.tiering.watching.pin_files import copy_bytes
 
-_COPY_BYTES = 4 << 20
 
-
-def cut_tail(disk: Disk, source: Path, folder: Path, segment: SegmentView, start: int) -> SegmentView:
-    """What *segment*, whose files lie in *source*, has from offset *start* on, as a segment in *folder*.
+def cut_out(disk: Disk, source: Path, folder: Path, segment: SegmentView, start: int, stop: int) -> SegmentView:
+    """What *segment*, whose files lie in *source*, has of offsets [start, stop), as a segment in *folder*.
 
     Its sparse indexes are not made: the copier makes them out of the batches. Raises CorruptFile when a batch lies
-    across *start*, OSError.
+    across one of them, OSError.
     """
     _begin(folder)
     path = source / names.log_file(segment.base)
     reader = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         position = _position(reader, segment, start, str(path))
-        writer = disk.open(folder / names.log_file(start), create=True)
-        try:
-            for at in range(position, segment.size_bytes, _COPY_BYTES):
-                writer.pwrite(os.pread(reader, min(_COPY_BYTES, segment.size_bytes - at), at), at - position)
-        finally:
-            writer.close()
+        end = segment.size_bytes if stop == segment.next_base else _position(reader, segment, stop, str(path))
+        copy_bytes(disk, reader, position, end, folder / names.log_file(start))
     finally:
         os.close(reader)
-    _aborts(source, folder, segment, start)
-    _beside(source, folder, EPOCHS_FILE, names.snapshot_file(segment.next_base))
+    _aborts(source, folder, segment, start, stop)
+    _epochs(source, folder)
+    _snapshot(source, folder, segment, stop, end)
     return SegmentView(
         base=start,
-        next_base=segment.next_base,
-        size_bytes=segment.size_bytes - position,
+        next_base=stop,
+        size_bytes=end - position,
         largest_timestamp_ms=segment.largest_timestamp_ms,
         append_ms=segment.append_ms,
     )
@@ -65,7 +63,7 @@ def fetch_good_part(
     piece = piece_below(bucket, torn, stop)
     pieces = [piece] if before is None else [whole(before), piece]
     fetch_segment(bucket, disk, folder, pieces, len(pieces) - 1, lambda _: None)
-    _beside(source, folder, EPOCHS_FILE)
+    _epochs(source, folder)
     return SegmentView(
         base=torn.base,
         next_base=stop,
@@ -93,17 +91,22 @@ def _position(fd: int, segment: SegmentView, start: int, where: str) -> int:
     return position
 
 
-def _aborts(source: Path, folder: Path, segment: SegmentView, start: int) -> None:
+def _snapshot(source: Path, folder: Path, segment: SegmentView, stop: int, size_bytes: int) -> None:
+    """The producers at *stop*, which lies *size_bytes* into the segment: the part alone would not tell them."""
+    before = replace(segment, next_base=stop, size_bytes=size_bytes)
+    (folder / names.snapshot_file(stop)).write_bytes(snapshot_at(source, [before], stop))
+
+
+def _aborts(source: Path, folder: Path, segment: SegmentView, start: int, stop: int) -> None:
     path = source / names.txn_index_file(segment.base)
     if not path.exists():
         return
     entries = AbortedEntries.from_bytes(path.read_bytes(), segment.base, str(path), segment.next_base)
-    left = list(entries.since(start))
+    left = [one for one in entries.since(start) if one.marker_offset < stop]
     if left:  # else there is no such file
         (folder / names.txn_index_file(start)).write_bytes(encode_txn_index(left))
 
 
-def _beside(source: Path, folder: Path, *files: str) -> None:
-    for name in files:
-        if (source / name).exists():
-            shutil.copyfile(source / name, folder / name)
+def _epochs(source: Path, folder: Path) -> None:
+    if (source / EPOCHS_FILE).exists():
+        shutil.copyfile(source / EPOCHS_FILE, folder / EPOCHS_FILE)

@@ -18,7 +18,7 @@ def marks_of(replicas: Iterable[Replica]) -> dict[PartitionId, Mark]:
     for replica in replicas:
         base = replica.bases[-1]
         try:
-            facts = os.stat(replica.directory / names.log_file(base))
+            facts = os.stat(f"{replica.directory}/{names.log_file(base)}")
         except OSError:
             continue  # the next scan says what has become of it
         found[replica.id] = (base, facts.st_size, facts.st_mtime_ns)
@@ -42,7 +42,13 @@ class EndsBook:
         for part in ends.keys() & marks.keys():
             before = self._asked.get(part)
             self._asked[part] = (marks[part], before is not None and before[0] == marks[part])
-        self.known.update(ends)
+        self.learn(ends)
+
+    def learn(self, ends: Mapping[PartitionId, Ends]) -> dict[PartitionId, Ends]:
+        """Gives those that are news: answers overtake each other."""
+        news = {part: one for part, one in ends.items() if part not in self.known or _age(one) > _age(self.known[part])}
+        self.known.update(news)
+        return news
 
     def keep(self, parts: Iterable[PartitionId]) -> None:
         """Forget all others."""
@@ -51,3 +57,7 @@ class EndsBook:
             del self.known[gone]
         for gone in self._asked.keys() - kept:
             del self._asked[gone]
+
+
+def _age(ends: Ends) -> tuple[int, int, int]:
+    return ends.leader_epoch, ends.last_stable, ends.high_watermark

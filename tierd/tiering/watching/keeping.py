@@ -1,111 +1,149 @@
-"""Pins what Kafka closes, and lets go of it once the bucket has it. Loop thread only."""
+"""Pins what Kafka closes, and lets go of it once the bucket has it. It never waits for the cluster or the bucket."""
 
 import logging
-from collections.abc import Callable, Iterable
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
-from functools import partial
 
 from tierd.base.errors import DiskFull
 from tierd.base.ids import PartitionId
-from tierd.base.logs import Doubling
+from tierd.base.spans import Span
+from tierd.remote.heads import Gap
+from tierd.tiering.watching.given_up import GivenUp
 from tierd.tiering.watching.known import Known
-from tierd.tiering.watching.pins import OnlyHere, Pins, beyond
+from tierd.tiering.watching.pins import OnlyHere, Pins, oldest
+from tierd.tiering.watching.scan import scan
 from tierd.tiering.watching.state import WatchState
-from tierd.tiering.watching.values import Replica
+from tierd.tiering.watching.values import Ends
 
 log = logging.getLogger(__name__)
 
 _ALL_MS = 300_000
+_NAMED = 5
+_WHY = "given up for lack of room: Kafka had deleted them before the bucket had them"
 
 
 @dataclass(slots=True)
 class Keeping:
-    """`pin` at the beginning of each round, `unpin` at its end; what fails is tried again in the next one."""
+    """`look` blocks, in any thread; what fails is tried again by the next one."""
 
     state: WatchState
     known: Known
     pins: Pins
+    given_up: GivenUp
     max_bytes: int | None
     """Of what Kafka has deleted; the oldest is given up beyond that."""
-    settled_from: Callable[[PartitionId, int], int]
-    """Up to where the bucket has all offsets of a partition from one on, for good."""
+    settled: Callable[[PartitionId], Sequence[Span]]
+    """What the bucket has of a partition for good."""
     _only_here: list[OnlyHere] = field(default_factory=list)
-    _unpinned: set[PartitionId] = field(default_factory=set)
+    _due: set[PartitionId] = field(default_factory=set)
     """Replicas of which something closed may not be kept yet."""
     _all_ms: int = 0
     """Monotonic time at which all replicas are looked at again: the bucket may have lost what it had."""
-    _failing: Doubling = field(default_factory=Doubling)
+    _failures: dict[str, str] = field(default_factory=dict)
+    _one: threading.Lock = field(default_factory=threading.Lock)
 
-    async def pin(self) -> None:
-        """What has changed since the look before."""
+    def look(self, ends: Mapping[PartitionId, Ends]) -> None:
+        """*ends* were known to be those of the replicas before this call: what it finds below them is stable."""
+        with self._one:
+            known, failures = self.known, dict[str, str]()
+            known.look = scan(known.look, self.pins.places, wanted=known.wants, now_ms=self.state.clock.now_ms())
+            for replica in known.look.replicas.gone:
+                self.pins.left_behind(replica.id)
+            for part in self._to_pin(ends):
+                with self._trying("closed segments are not kept yet", failures):
+                    self._pin(part, ends.get(part))
+            for part in self.pins.parts:
+                with self._trying("what the bucket has is kept for longer", failures):
+                    self.pins.unpin(part, self._needless(part))
+            with self._trying("the room that pins take is not looked after", failures):
+                self._make_room()
+            self._failures = failures
+
+    def ripe(self, ends: Mapping[PartitionId, Ends]) -> set[PartitionId]:
+        """Partitions with pins that a look with *ends* would find stable."""
+        return {part for part, end in self.pins.unsure_ends.items() if part in ends and end <= ends[part].last_stable}
+
+    def _to_pin(self, ends: Mapping[PartitionId, Ends]) -> list[PartitionId]:
         replicas, now_ms = self.known.replicas, self.state.clock.monotonic_ms()
-        self._unpinned |= {replica.id for replica in self.known.look.replicas.changed}
+        self._due |= {replica.id for replica in self.known.look.replicas.changed} | self.ripe(ends)
         if now_ms >= self._all_ms:
-            self._unpinned |= replicas.keys()
+            self._due |= replicas.keys()
             self._all_ms = now_ms + _ALL_MS
-        self._unpinned &= replicas.keys()
-        due = [replicas[part] for part in self._unpinned]
-        try:
-            await self.state.blocking(lambda: self._pin_each(due))
-        except (DiskFull, OSError) as error:
-            self._note("pinning", f"closed segments are not kept yet: {error}")
-        else:
-            self._failing.well("pinning")
+        self._due &= replicas.keys()
+        return list(self._due)
 
-    def _pin_each(self, due: Iterable[Replica]) -> None:
-        known = self.known
-        for replica in due:
-            above = self.settled_from(replica.id, (*replica.leaving, *replica.bases)[0])
-            if not known.is_wanted(replica) or self.pins.pin(replica, above, holes=known.is_compacted(replica)):
-                self._unpinned.discard(replica.id)
+    def _pin(self, part: PartitionId, ends: Ends | None) -> None:
+        known, replica = self.known, self.known.replicas[part]
+        if known.is_wanted(replica):
+            stable_to = 0 if ends is None else ends.last_stable
+            self.pins.pin(replica, self._settled(part), stable_to, holes=known.may_have_holes(replica))
+        self._due.discard(part)
 
-    async def unpin(self) -> None:
-        """What the bucket has for good, what nobody wants any more, and what there is no room for."""
-        try:
-            await self.state.blocking(self._unpin_each)
-            self._only_here = await self.state.blocking(self.pins.only_here)
-            for part, below in beyond(self._only_here, self.max_bytes).items():
-                facts = {"partition": self.state.name_of(part), "below": below}
-                log.error("records are given up: the bucket never had them, Kafka has deleted them", extra=facts)
-                await self.state.blocking(partial(self.pins.unpin, part, below))
-        except OSError as error:
-            self._note("unpinning", f"what the bucket has is kept for longer: {error}")
-        else:
-            self._failing.well("unpinning")
+    def _needless(self, part: PartitionId) -> Sequence[Span]:
+        replica, stock = self.known.replicas.get(part), self.pins.stock(part)
+        if replica is not None and stock is not None and not self.known.is_wanted(replica):
+            return [
+                *self.settled(part),
+                *((one.base, one.next_base) for one in stock.closed if one.base in stock.unsure),
+            ]
+        if replica is not None and self.known.leads(replica) and part not in self.state.led:
+            return ()  # about to be held against the bucket
+        return self._settled(part)
 
-    def _unpin_each(self) -> None:
-        for part in self.pins.parts:
-            stock, replica = self.pins.stock(part), self.known.replicas.get(part)
-            if stock is None or not stock.closed:
-                continue
-            if replica is not None and not self.known.is_wanted(replica):
-                self.pins.unpin(part, stock.closed[-1].next_base)
-            elif (below := self._below(part, replica, stock.closed[0].base)) >= stock.closed[0].next_base:
-                self.pins.unpin(part, below)
+    def _settled(self, part: PartitionId) -> Sequence[Span]:
+        """The bucket as it was seen may have a history that an unclean election has ended: the leader knows first."""
+        if part not in self.state.led:
+            return self.settled(part)
+        row = self.state.catalog.partition(part)
+        end = 0 if row is None else max(row.copied_to or 0, row.log_start or 0)
+        return [(start, min(stop, end)) for start, stop in self.settled(part) if start < end]
 
-    def _below(self, part: PartitionId, replica: Replica | None, start: int) -> int:
-        """As `settled_from`; but what was looked at last may be of a history that an unclean election has ended, and
-        who leads now knows that first."""
-        if part in self.state.led:
-            row = self.state.catalog.partition(part)
-            return min(self.settled_from(part, start), (row.copied_to or 0) if row is not None else 0)
-        if replica is not None and self.known.leads(replica):
-            return start  # about to be taken
-        return self.settled_from(part, start)
+    # --- room --------------------------------------------------------------------------------------------------------
+    def _make_room(self) -> None:
+        self._only_here = self.pins.only_here()
+        if self.max_bytes is not None:
+            self._give_up(oldest(self._only_here, self.only_here_bytes - self.max_bytes), "watch.pin.max.bytes")
+        if (least_bytes := self.state.options.disk_drop_bytes) is not None:
+            for place in {one.place for one in self._only_here}:
+                here = [one for one in self._only_here if one.place == place]
+                self._give_up(oldest(here, least_bytes - self.pins.disk.free_bytes(place)), "tierd.disk.drop.bytes")
 
+    def _give_up(self, going: Sequence[OnlyHere], setting: str) -> None:
+        """On record first."""
+        names, now_ms = self.pins.names, self.state.clock.now_ms()
+        for one in going:
+            start, stop = one.view.base, one.view.next_base
+            self.given_up.add(one.part, Gap(start=start, stop=stop, reason=_WHY, who=setting, accepted_ms=now_ms))
+            facts = {"partition": str(names[one.part]), "start": start, "stop": stop}
+            log.error("RECORDS ARE LOST unless another tierd has them, as %s asks for", setting, extra=facts)
+            self.pins.unpin(one.part, [(start, stop)])
+        if going:
+            self._only_here = self.pins.only_here()
+
+    # --- what it says ------------------------------------------------------------------------------------------------
     @property
     def only_here_bytes(self) -> int:
         """On the disk, of segments that Kafka has deleted and the bucket does not have."""
         return sum(one.disk_bytes for one in self._only_here)
 
-    def notes(self) -> list[str]:
+    def notes(self) -> Iterator[str]:
         """What people should know, in sentences."""
-        if not self._only_here:
-            return []
-        kept = f"{len(self._only_here)} segments that Kafka has deleted are kept until the bucket has them"
-        return [f"{kept}: {self.only_here_bytes} bytes on the disk"]
+        yield from (f"{what}: {why}" for what, why in self._failures.items())
+        yield from (f"{path} cannot be looked at: {why}" for path, why in self.known.look.replicas.failed.items())
+        if self._only_here:
+            kept = f"{len(self._only_here)} segments that Kafka has deleted are kept until the bucket has them"
+            yield f"{kept}: {self.only_here_bytes} bytes on the disk"
+        for folder in sorted({one.folder for one in self._only_here if not one.stable})[:_NAMED]:
+            yield f"{folder} has segments that are not copied: the cluster has not been heard to call them stable"
 
-    def _note(self, what: str, text: str) -> None:
-        times = self._failing.failed(what)
-        if times is not None:
-            log.warning("%s", text, extra={"times": times})
+    @contextmanager
+    def _trying(self, otherwise: str, failures: dict[str, str]) -> Iterator[None]:
+        """One partition's trouble stops no other."""
+        try:
+            yield
+        except (DiskFull, OSError) as error:
+            if otherwise not in self._failures and otherwise not in failures:
+                log.warning("%s: %s", otherwise, error)
+            failures[otherwise] = str(error)

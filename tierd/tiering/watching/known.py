@@ -1,21 +1,23 @@
 """What is known of the broker at this moment: its replicas on the disk, and what the cluster said of them last."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from tierd.base.ids import PartitionId
 from tierd.tiering.watching.scan import Look
-from tierd.tiering.watching.values import ClusterTopic, Replica
+from tierd.tiering.watching.values import ClusterTopic, Placement, Replica
 
 
 @dataclass(slots=True)
 class Known:
-    """`Following` renews it; all questions are pure."""
+    """`Keeping` and `Asking` replace its parts, each as a whole; all questions are pure."""
 
     node: int | None
     """The broker."""
     compacted_too: bool
     """Compacted topics are archived."""
+    wants: Callable[[str], bool] = lambda _: True
+    """Whether a topic is archived, by its name."""
     look: Look = field(default_factory=Look)
     topics: Mapping[str, ClusterTopic] = field(default_factory=dict)
 
@@ -23,22 +25,33 @@ class Known:
     def replicas(self) -> Mapping[PartitionId, Replica]:
         return self.look.replicas.by_id
 
+    def has(self, part: PartitionId) -> bool:
+        """Whether a replica that is archived lies here."""
+        replica = self.replicas.get(part)
+        return replica is not None and self.is_wanted(replica)
+
     def leads(self, replica: Replica) -> bool:
         """Whether the broker leads it now."""
-        topic = self.topics.get(replica.name.topic)
-        if topic is None or topic.id != replica.id.topic_id:
-            return False
-        placement = topic.partitions.get(replica.id.partition)
+        placement = self._placement(replica)
         return placement is not None and placement.leader == self.node
 
-    def is_deleted(self, replica: Replica) -> bool:
-        """Whether the cluster, which was asked for it, has no such topic any more; nor will anybody lead it again."""
-        topic = self.topics.get(replica.name.topic)
-        return topic is None or topic.id != replica.id.topic_id
+    def is_current(self, replica: Replica) -> bool:
+        """Whether no other replica is known to be ahead of it."""
+        placement = self._placement(replica)
+        return placement is not None and (placement.leader is None or self.node in placement.in_sync)
 
-    def is_compacted(self, replica: Replica) -> bool:
+    def _placement(self, replica: Replica) -> Placement | None:
+        """None: it is not archived, or the cluster has not this very topic."""
         topic = self.topics.get(replica.name.topic)
-        return topic is not None and topic.compacted
+        if topic is None or topic.id != replica.id.topic_id or not self.is_wanted(replica):
+            return None
+        return topic.partitions.get(replica.id.partition)
 
     def is_wanted(self, replica: Replica) -> bool:
-        return self.compacted_too or not self.is_compacted(replica)
+        topic = self.topics.get(replica.name.topic)
+        return self.compacted_too or topic is None or not topic.compacted
+
+    def may_have_holes(self, replica: Replica) -> bool:
+        """Whether it is archived as a compacted one; until the cluster has said so, any may be."""
+        topic = self.topics.get(replica.name.topic)
+        return self.compacted_too and (topic is None or topic.compacted)

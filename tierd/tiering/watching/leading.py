@@ -3,156 +3,173 @@
 Loop thread only. (remote/LAYOUT.md, "Beside a Kafka cluster")
 """
 
+import asyncio
 import logging
-import shutil
-from collections.abc import Sequence
+import os
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from pathlib import Path
 
-from tierd.base.disk import Disk
-from tierd.base.errors import CorruptFile, TierdError
+from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId
-from tierd.remote.errors import ClaimLost, NotFound
-from tierd.remote.manifest import EpochStart
-from tierd.storage.epochs import parse_epochs
-from tierd.storage.view import SegmentView
-from tierd.tiering.lifecycle import CopyState
+from tierd.base.logs import Doubling
+from tierd.config.state_files import CUTS
+from tierd.remote.errors import ClaimLost
+from tierd.storage import names
+from tierd.tiering.archive.survey import Survey
+from tierd.tiering.copying import Copying
+from tierd.tiering.options import TopicState
 from tierd.tiering.publish import Publisher
-from tierd.tiering.sidecars import EPOCHS_FILE
-from tierd.tiering.watching.cuts import cut_tail, fetch_good_part
-from tierd.tiering.watching.state import WatchState
-from tierd.tiering.watching.taking import Taken, Taking, Torn
-from tierd.tiering.watching.values import Ends, Replica, Stock
-from tierd.tiering.watching.views import across, view_of
+from tierd.tiering.watching.known import Known
+from tierd.tiering.watching.offline import read_epochs
+from tierd.tiering.watching.pins import Pins
+from tierd.tiering.watching.showing import Showing
+from tierd.tiering.watching.state import Term, WatchState, stamp_of
+from tierd.tiering.watching.taking import Taken, Taking
+from tierd.tiering.watching.values import Ends, Replica
+from tierd.tiering.watching.views import in_a_row
 
 log = logging.getLogger(__name__)
 
-
-@dataclass(slots=True)
-class _Led:
-    replica: Replica
-    torn: Torn | None = None
-    """Its good part is still to be copied anew."""
-    cut: SegmentView | None = None
-    """Lies in a folder of its own, and is copied before all others."""
+_AT_ONCE = 4
+"""Partitions that are taken at the same time: half of the threads that wait for the bucket."""
 
 
 @dataclass(slots=True)
 class Leading:
-    """`begin` a partition, `show` the copier what there is of it whenever that has changed, `end` it."""
+    """`resign` and `lead` whenever more is known."""
 
     state: WatchState
+    known: Known
+    ends: Mapping[PartitionId, Ends]
+    pins: Pins
+    survey: Survey
     publisher: Publisher
-    disk: Disk
-    cuts: Path
-    """A folder for parts of segments; what lies there is made anew."""
-    _led: dict[PartitionId, _Led] = field(default_factory=dict)
+    copying: Copying
+    _shown: dict[PartitionId, Showing] = field(default_factory=dict)
+    _failing: Doubling = field(default_factory=Doubling)
+    _one: asyncio.Lock = field(default_factory=asyncio.Lock)
 
-    @property
-    def replicas(self) -> tuple[Replica, ...]:
-        """As they were when they were taken."""
-        return tuple(one.replica for one in self._led.values())
+    def to_ask(self) -> set[PartitionId]:
+        """Partitions whose leader epoch matters now: they are to be taken, or something of them waits."""
+        kept = set(self.pins.parts)
+        return {one.id for one in self._mine() if one.id in kept or one.id not in self.state.led}
 
-    async def begin(self, replica: Replica, epoch: int, start: int) -> bool:
-        """Whether it is taken now; False: not yet, ask again. *start*: the first offset that is here, pinned or not.
+    def resign(self) -> None:
+        """Give up what the broker leads no more, and what has a head of somebody else's."""
+        for part in list(self._shown):
+            replica, term, ends = self.known.replicas.get(part), self.state.led.get(part), self.ends.get(part)
+            if not (replica and term and ends and self.known.leads(replica) and ends.leader_epoch == term.epoch):
+                self._end(part)
 
-        Raises DiskFull.
-        """
+    async def lead(self) -> None:
+        """Take what the broker has begun to lead, and let the copier see what there is. Raises DiskFull."""
+        async with self._one:
+            self.resign()
+            if not self.state.held:
+                return
+            due = iter([one for one in self._mine() if one.id not in self._shown])
+            await asyncio.gather(*(self._begin_each(due) for _ in range(_AT_ONCE)))
+            for part in list(self._shown):
+                await self.show(part)
+                self._describe(part)
+                self.state.notice(part, self.survey.heads.get(part))
+
+    async def show(self, part: PartitionId) -> None:
+        """Let the copier see what there is of *part* now."""
+        state, showing, ends = self.state, self._shown.get(part), self.ends.get(part)
+        if showing is None or ends is None or ends.leader_epoch != state.epoch_of(part):
+            return
+        try:
+            view = await showing.view(ends)
+        except (TierdError, OSError) as error:
+            self._note(part, f"{showing.replica.name} cannot be copied yet: {error}")
+            return
+        if view is not None and self._shown.get(part) is showing:
+            state.views[part] = view
+            self.copying.wake(part)
+
+    def _mine(self) -> Iterator[Replica]:
+        """Led here, and there is something to say in the bucket: a segment has closed once, or what the topic is."""
+        replicas = self.known.replicas.values()
+        return (one for one in replicas if (one.bases[-1] or not one.id.partition) and self.known.leads(one))
+
+    async def _begin_each(self, due: Iterator[Replica]) -> None:
+        for replica in due:
+            part, ends = replica.id, self.ends.get(replica.id)
+            if ends is None or self.copying.is_busy(part):  # a copy of an earlier term would commit into this one
+                continue
+            try:
+                taken = await self._take(replica, ends.leader_epoch)
+            except (TierdError, OSError) as error:
+                self._note(part, f"{replica.name} is not archived from here yet: {error}")
+                self._end(part)
+                continue
+            folder = self.state.options.state_dir / CUTS / str(part)
+            self._shown[part] = Showing(self.state, self.pins.disk, self.pins, folder, replica, taken.torn)
+            self._failing.well(part)
+            log.info(
+                "partition is archived from here", extra={"partition": str(replica.name), "epoch": ends.leader_epoch}
+            )
+            await self.show(part)
+
+    async def _take(self, replica: Replica, epoch: int) -> Taken:
+        """Raises TierdError, OSError."""
         state, part, name = self.state, replica.id, replica.name
         epochs = await state.blocking(lambda: read_epochs(replica.directory))
         if not epochs or epochs[-1].epoch != epoch:
-            return False  # Kafka is about to begin it, or has lost it again
-        options = state.options
-        taking = Taking(state.bucket, state.catalog, state.now_ms, options.age_guard_ms)
-        try:
-            taken = await state.blocking(lambda: taking.take(name, part, epoch, epochs))
-            if taken.head is None and not state.catalog.segments(part):
-                state.catalog.set_log_start(part, start)
-            state.led[part] = epoch
-            if not _is_ours(taken, epoch, state.node):
-                if not await self.publisher.heads([part]):
-                    self.end(part)
-                    return False
-                taken = await state.blocking(lambda: taking.again(name, part, taken, epochs))
-        except ClaimLost as lost:
-            log.info("partition is not taken: %s", lost)
-            self.end(part)
-            return False
-        except (TierdError, OSError) as error:
-            log.warning("partition is not taken yet: %s", error, extra={"partition": str(name)})
-            self.end(part)
-            return False
-        self._led[part] = _Led(replica, taken.torn)
-        log.info("partition is archived from here", extra={"partition": str(name), "epoch": epoch})
-        return True
+            raise ClaimLost(f"its log is not in leader epoch {epoch}")
+        await self.publisher.forget(part)
+        taking = Taking(state.bucket, state.catalog, state.now_ms, state.options.age_guard_ms)
+        taken = await state.blocking(lambda: taking.take(name, part, epoch, epochs))
+        head = taken.head
+        if head is None:
+            state.catalog.set_log_start(part, self._first_offset(replica))
+        state.led[part] = Term(epoch, tuple(epochs), stamp_of(head))
+        if head is not None and (head.epoch, head.node) == (epoch, state.node):
+            return taken  # no other leader has been there since
+        if not await self.publisher.heads([part]):
+            raise ClaimLost("its head could not be written")
+        return await state.blocking(lambda: taking.again(name, part, taken, epochs))
 
-    def end(self, part: PartitionId) -> None:
-        """Another broker leads it, or it has gone: what the bucket has of it is that one's business."""
-        state = self.state
-        state.led.pop(part, None)
-        state.views.pop(part, None)
-        self._led.pop(part, None)
-        state.catalog.forget(part)
+    def _first_offset(self, replica: Replica) -> int:
+        """Of an archive without a head."""
+        stock = self.pins.stock(replica.id)
+        segments = self.state.catalog.views(replica.id) or (() if stock is None else in_a_row(stock, 0).closed)
+        return segments[0].base if segments else replica.bases[0]
 
-    async def show(self, stock: Stock | None, part: PartitionId, ends: Ends) -> bool:
-        """Let the copier see what of *stock* is to be copied; whether that is not the same as before.
+    def _end(self, part: PartitionId) -> None:
+        """What the bucket has of it is another one's business."""
+        self.state.led.pop(part, None)
+        self.state.views.pop(part, None)
+        self._shown.pop(part, None)
+        self.copying.forget(part)
+        self.state.catalog.forget(part)
 
-        Raises DiskFull, OSError, RemoteUnavailable.
-        """
-        state, led = self.state, self._led[part]
-        stock = await self._next(led, stock or Stock(led.replica.directory, ()), part)
-        row = state.catalog.partition(part)
-        log_start = row.log_start or 0 if row is not None else 0
-        settings = state.options.topics.resolve(led.replica.name.topic, adopted=True)
-        view = view_of(led.replica.name, part, stock, ends, settings, log_start)
-        if state.views.get(part) == view:
-            return False
-        state.views[part] = view
-        return True
+    def _describe(self, part: PartitionId) -> None:
+        """Whoever leads the first partition of a topic says in the bucket what the topic is."""
+        first = None if part.partition else self.known.replicas.get(part)
+        if first is None or not self.known.leads(first):
+            return
+        topic, known = self.known.topics[first.name.topic], self.state.catalog.topic(part.topic_id)
+        now = TopicState(
+            topic=first.name.topic,
+            topic_id=topic.id,
+            partitions=len(topic.partitions),
+            config={"cleanup.policy": "compact"} if topic.compacted else {},
+            created_ms=_made_ms(first) if known is None else known[0].created_ms,
+            adopted=True,
+        )
+        if known is None or known[0] != now:
+            self.state.catalog.set_topic(now)
 
-    async def _next(self, led: _Led, stock: Stock, part: PartitionId) -> Stock:
-        """*stock*, or what must be copied before it: a part of a segment."""
-        row = self.state.catalog.partition(part)
-        copied_to = row.copied_to if row is not None else None
-        folder = self.cuts / f"{part.topic_id}-{part.partition}"
-        if led.cut is not None and led.cut.next_base <= (copied_to or 0):
-            await self.state.blocking(lambda: shutil.rmtree(folder, ignore_errors=True))
-            led.cut = None
-        if led.cut is None:
-            led.cut = await self._cut(led, stock, folder, copied_to)
-        return stock if led.cut is None else Stock(folder, (led.cut,))
-
-    async def _cut(self, led: _Led, stock: Stock, folder: Path, copied_to: int | None) -> SegmentView | None:
-        state, torn = self.state, led.torn
-        first = across(stock, copied_to)
-        if first is not None and copied_to is not None:
-            led.torn = None  # the disk has what is good of it
-            return await state.blocking(lambda: cut_tail(self.disk, stock.directory, folder, first, copied_to))
-        if torn is None or led.replica.bases[0] <= torn.segment.base:
-            return None  # the disk has, or will have, all of it
-        rows = state.catalog.segments(led.replica.id, CopyState.COPY_FINISHED)
-        before = next((row.remote for row in rows if row.remote.next_base == torn.segment.base), None)
-        source = led.replica.directory
-        try:
-            good = await state.blocking(
-                lambda: fetch_good_part(state.bucket, self.disk, source, folder, torn.segment, torn.stop, before)
-            )
-        except (NotFound, CorruptFile) as error:
-            log.error("what is good of a segment in the bucket is lost: %s", error)
-            good = None
-        led.torn = None
-        return good
+    def _note(self, part: PartitionId, text: str) -> None:
+        if (times := self._failing.failed(part)) is not None:
+            log.warning("%s", text, extra={"times": times})
 
 
-def _is_ours(taken: Taken, epoch: int, node: int | None) -> bool:
-    """Nobody else can have written of the partition since: this tierd was started again."""
-    return taken.head is not None and (taken.head.epoch, taken.head.node) == (epoch, node)
-
-
-def read_epochs(directory: Path) -> Sequence[EpochStart]:
-    """Of a replica's log; empty when they cannot be read now."""
+def _made_ms(replica: Replica) -> int:
+    """When Kafka made the partition's directory; 0: it has just gone."""
     try:
-        entries = parse_epochs((directory / EPOCHS_FILE).read_bytes(), EPOCHS_FILE)
-    except (OSError, CorruptFile):
-        return ()
-    return [EpochStart(entry.epoch, entry.start_offset) for entry in entries]
+        return os.stat(replica.directory / names.PARTITION_METADATA).st_mtime_ns // 1_000_000
+    except FileNotFoundError:
+        return 0

@@ -4,7 +4,6 @@ import asyncio
 import logging
 import sys
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import replace
 from typing import Any, Protocol
 
 from tierd.base.clock import Clock
@@ -18,6 +17,7 @@ from tierd.tiering.heartbeat import Patience
 from tierd.tiering.options import Identity, OpenRequest, TiererOptions
 from tierd.tiering.ports import LocalTier
 from tierd.tiering.watching import messages as w
+from tierd.tiering.watching.telling import with_ends
 
 log = logging.getLogger(__name__)
 
@@ -129,12 +129,7 @@ class WatchLink(ArchiveLink):
         for part, ends in ((one.part, one.ends) for one in message.ends):
             known = self._files.get(part)
             if known is not None:  # else it is named with its ends soon
-                self._files[part] = now = replace(
-                    known,
-                    high_watermark=ends.high_watermark,
-                    last_stable=ends.last_stable,
-                    leader_epoch=ends.leader_epoch,
-                )
+                self._files[part] = now = with_ends(known, ends)
                 moved.append(now)
         self._follows.follow(moved, ())
 

@@ -1,4 +1,4 @@
-"""How far a partition may be copied while nobody can be asked: what the broker's own files say. Blocking.
+"""What the broker's own files say of ends: while nobody can be asked, and of what a leader says. Blocking.
 
 The checkpoints say what was on enough replicas and on this disk; they may be late, never early. Up to where all
 transactions have ended is said by the producer snapshots: each lists those that were open at its offset.
@@ -7,10 +7,12 @@ transactions have ended is said by the producer snapshots: each lists those that
 import logging
 import os
 from collections.abc import Iterable, Mapping
+from functools import cache
 from pathlib import Path
 
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, TopicPartition
+from tierd.remote.manifest import EpochStart
 from tierd.storage import names
 from tierd.storage.checkpoints import parse_checkpoint
 from tierd.storage.epochs import parse_epochs
@@ -19,6 +21,30 @@ from tierd.storage.snapshot import parse_snapshot
 from tierd.tiering.watching.values import Ends, Replica
 
 log = logging.getLogger(__name__)
+
+
+def fitting(replicas: Iterable[Replica], told: Mapping[TopicPartition, Ends]) -> dict[PartitionId, Ends]:
+    """The ends that leaders have *told*, of those replicas that have no other records below them than the leader.
+
+    One that has not heard of the new leader may have, until it cuts them off (KIP-101).
+    """
+    replicated = cache(lambda log_dir: _read(log_dir / names.REPLICATION_CHECKPOINT))
+
+    def fits(replica: Replica, ends: Ends) -> bool:
+        if any(last.epoch == ends.leader_epoch for last in read_epochs(replica.directory)[-1:]):
+            return True
+        return ends.high_watermark <= replicated(replica.directory.parent).get(replica.name, 0)
+
+    return {one.id: told[one.name] for one in replicas if one.name in told and fits(one, told[one.name])}
+
+
+def read_epochs(directory: Path) -> list[EpochStart]:
+    """Of a replica's log; empty when they cannot be read now."""
+    path = directory / names.LEADER_EPOCH_CHECKPOINT
+    try:
+        return [EpochStart(one.epoch, one.start_offset) for one in parse_epochs(path.read_bytes(), str(path))]
+    except (OSError, CorruptFile):
+        return []
 
 
 def offline_ends(replicas: Iterable[Replica]) -> dict[PartitionId, Ends]:
@@ -59,8 +85,7 @@ def _read(path: Path) -> dict[TopicPartition, int]:
 
 def _ends(replica: Replica, end: int) -> Ends | None:
     """Raises OSError, CorruptFile."""
-    path = replica.directory / names.LEADER_EPOCH_CHECKPOINT
-    epochs = parse_epochs(path.read_bytes(), str(path))
+    epochs = read_epochs(replica.directory)
     parsed = (names.parse_segment_file(name) for name in os.listdir(replica.directory))
     snapshots = [one.offset for one in parsed if one and one.suffix is Suffix.SNAPSHOT and not one.mark]
     newest = max((offset for offset in snapshots if offset <= end), default=None)

@@ -1,13 +1,22 @@
 """The pin directory: `<topic>/<topic id>-<partition>/`, and in each what belongs to the segments pinned there."""
 
-from collections.abc import Callable, Collection, Iterator
+import os
+import re
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import closing
 from pathlib import Path
 
-from tierd.base.disk import Disk
+from tierd.base.disk import Disk, publish
 from tierd.base.ids import ID_CHARS, PartitionId, Uuid
+from tierd.base.spans import Span
 from tierd.storage import names
+from tierd.storage.folders import make_folder
 from tierd.storage.names import Suffix
 from tierd.tiering.watching.values import Replica
+
+_STABLE = "stable"
+"""Of each run of segments that lie below the last stable offset a line: its first offset and the one behind it."""
+_COPY_BYTES = 4 << 20
 
 
 def folder_of(place: Path, replica: Replica) -> Path:
@@ -40,6 +49,37 @@ def log_bases(folder: Path) -> list[int]:
     return sorted(file.offset for file in files if file and file.suffix is Suffix.LOG and not file.mark)
 
 
+def read_stable(folder: Path) -> list[Span]:
+    """What a line that cannot be read has said is unsure again. Raises OSError."""
+    raw = (folder / _STABLE).read_bytes() if (folder / _STABLE).exists() else b""
+    return [(int(start), int(stop)) for start, stop in re.findall(rb"(?m)^(\d{1,19}) (\d{1,19})\n", raw)]
+
+
+def write_stable(disk: Disk, folder: Path, spans: Iterable[Span]) -> None:
+    publish(disk, folder / _STABLE, b"".join(b"%d %d\n" % span for span in spans))
+
+
+def carry(disk: Disk, source: Path, target: Path, bases: Collection[int], ends: Collection[int]) -> None:
+    """Have these segments in the folder *target*, too, which may be on another disk. Raises DiskFull, OSError."""
+    make_folder(disk, target)
+    for path in sorted(source.iterdir(), key=lambda path: path.suffix == Suffix.LOG):
+        if path.name != _STABLE and _belongs(path.name, bases, ends) and not (target / path.name).exists():
+            beside, facts = target / f"{path.name}{names.TMP}", path.stat()
+            with path.open("rb") as file:
+                copy_bytes(disk, file.fileno(), 0, facts.st_size, beside)
+            disk.set_mtime(beside, facts.st_mtime_ns // 1_000_000)
+            disk.fsync_file(beside)
+            disk.replace(beside, target / path.name)
+    disk.fsync_dir(target)
+
+
+def copy_bytes(disk: Disk, fd: int, start: int, stop: int, target: Path) -> None:
+    """Bytes [start, stop) of a file as the file *target*; not durable."""
+    with closing(disk.open(target, create=True)) as writer:
+        for at in range(start, stop, _COPY_BYTES):
+            writer.pwrite(os.pread(fd, min(_COPY_BYTES, stop - at), at), at - start)
+
+
 def tidy(disk: Disk, drop: Callable[[Path], None], folder: Path, bases: Collection[int], ends: Collection[int]) -> None:
     """Remove all that belongs to none of the segments with these *bases* and *ends*; the logs first, for what has none
     counts for nothing. Without any segment the folder goes, too."""
@@ -61,5 +101,5 @@ def drop_empty(disk: Disk, topic: Path) -> None:
 def _belongs(name: str, bases: Collection[int], ends: Collection[int]) -> bool:
     file = names.parse_segment_file(name)
     if file is None:
-        return name == names.LEADER_EPOCH_CHECKPOINT and bool(bases)
+        return name in (names.LEADER_EPOCH_CHECKPOINT, _STABLE) and bool(bases)
     return file.offset in bases or (file.suffix is Suffix.SNAPSHOT and file.offset in ends)

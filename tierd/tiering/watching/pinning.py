@@ -2,12 +2,14 @@
 
 import os
 from bisect import bisect_left
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from pathlib import Path
 
 from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile, DiskFull
+from tierd.base.spans import Span, covers
 from tierd.storage import names
 from tierd.storage.folders import make_folder
 from tierd.storage.metadata import parse_partition_metadata
@@ -15,7 +17,8 @@ from tierd.storage.names import Mark, Suffix
 from tierd.storage.view import SegmentView
 from tierd.tiering.watching.closed import look_at
 from tierd.tiering.watching.holding import Holder
-from tierd.tiering.watching.values import Replica
+from tierd.tiering.watching.pin_files import log_bases, read_stable
+from tierd.tiering.watching.values import Replica, joined_from
 
 _BESIDE = (Suffix.INDEX, Suffix.TIME_INDEX, Suffix.TXN_INDEX)
 
@@ -25,12 +28,20 @@ class Pin:
     view: SegmentView
     mark: tuple[int, int]
     """Inode and mtime of its log."""
+    stable: bool = False
+    """It was a part of the replica while that lay below the last stable offset: the cluster keeps these records."""
 
 
 def pin_of(folder: Path, base: int, next_base: int | None = None, *, holes: bool = False) -> Pin:
     """Raises OSError."""
     mark = _mark(folder / names.log_file(base))
     return Pin(look_at(folder, base, next_base, holes=holes), mark)
+
+
+def pins_in(folder: Path) -> dict[int, Pin]:
+    """What an earlier run has left, by base offset. Raises OSError."""
+    stable, pins = read_stable(folder), {base: pin_of(folder, base) for base in log_bases(folder)}
+    return {base: replace(pin, stable=covers(stable, base, pin.view.next_base)) for base, pin in pins.items()}
 
 
 def _mark(path: Path) -> tuple[int, int]:
@@ -50,19 +61,21 @@ class Pinning:
     untidy: bool = False
     """There are files in the folder that belong to none of `pins`."""
 
-    def run(self, above: int) -> DiskFull | OSError | None:
-        """Pin closed segments with offsets from *above* on. Gives what has ended it early."""
+    def run(self, settled: Sequence[Span], stable_to: int) -> DiskFull | OSError | None:
+        """See `Pins.pin`. Gives what has ended it early."""
         taken: list[int] = []
         failure = None
         try:
             self._forget(self._rewritten())
-            missing = self._missing(above)
+            missing = self._missing(settled)
             if missing:
                 make_folder(self.disk, self.folder)
             for base, next_base in missing:
                 if self._take(base, next_base):
                     taken.append(base)
             self._forget(self._overlapped())
+            self._stretch()
+            self._confirm(stable_to)
             if self.pins:
                 self._renew(names.LEADER_EPOCH_CHECKPOINT)
         except (DiskFull, OSError) as error:
@@ -72,6 +85,22 @@ class Pinning:
         elif taken:
             self.disk.fsync_dir(self.folder)
         return failure
+
+    def _stretch(self) -> None:
+        """A compacted segment reaches to the next one, which its batches do not tell after a restart."""
+        bases = self.replica.bases
+        for base, following in pairwise(sorted({*self.pins, *bases})) if self.holes else ():
+            pin = self.pins.get(base)
+            if pin is not None and base >= bases[0] and pin.view.next_base < following:
+                self.pins[base] = replace(pin, view=replace(pin.view, next_base=following))
+
+    def _confirm(self, stable_to: int) -> None:
+        """Not what lies before a hole: a replica that was far behind drops its log, acknowledged or not."""
+        bases = self.replica.bases
+        start = joined_from([pin.view for _, pin in sorted(self.pins.items())], bases[0])
+        for base, pin in self.pins.items():
+            if not pin.stable and start <= base < bases[-1] and pin.view.next_base <= stable_to:
+                self.pins[base] = replace(pin, stable=True)
 
     def _forget(self, bases: list[int]) -> None:
         self.untidy |= bool(bases)
@@ -92,10 +121,10 @@ class Pinning:
                     found.append(base)
         return found
 
-    def _missing(self, above: int) -> list[tuple[int, int]]:
+    def _missing(self, settled: Sequence[Span]) -> list[tuple[int, int]]:
         """(base, where the next one seems to begin) of each that is to be pinned, oldest first."""
         closed = pairwise((*self.replica.leaving, *self.replica.bases))
-        missing = [one for one in closed if one[0] not in self.pins and one[1] > above]
+        missing = [one for one in closed if one[0] not in self.pins and not covers(settled, *one)]
         if self.holes:  # several have become one: what is pinned of them has more
             missing = [one for one in missing if not any(one[0] < base < one[1] for base in self.pins)]
         return missing
@@ -123,7 +152,11 @@ class Pinning:
         if not self._renew(names.log_file(base)):
             self.untidy = True
             return False
-        self.pins[base] = pin_of(self.folder, base, next_base, holes=self.holes)
+        pin = pin_of(self.folder, base, next_base, holes=self.holes)
+        if not pin.view.size_bytes and (base in self.replica.leaving or not self.holes):
+            self.untidy = True  # with which a new replica began: the offsets up to the next one are not empty
+            return False
+        self.pins[base] = pin
         return True
 
     def _renew(self, name: str) -> bool:

@@ -4,53 +4,84 @@ Each partition has a folder in the pin directory (`pin_files`) with its segments
 the producer snapshots at both ends of each, and the leader epochs. Kafka's own directory is only read. A link shares
 the file with Kafka: what a replica cuts off and writes anew changes here, too, so each `pin` compares both.
 
-Blocking. `stock` may be asked in any thread at any time, all else by one at a time.
+Blocking. `stock` and the properties may be asked in any thread at any time, all else by one at a time.
 """
 
 import os
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property
 from pathlib import Path
 
 from tierd.base.disk import Disk
-from tierd.base.ids import PartitionId
+from tierd.base.ids import PartitionId, TopicPartition
+from tierd.base.spans import Span, covers, runs
 from tierd.storage import names
 from tierd.storage.view import SegmentView
 from tierd.tiering.watching.holding import Holder
-from tierd.tiering.watching.pin_files import drop_empty, folder_of, log_bases, parts_in, tidy, topics_in
-from tierd.tiering.watching.pinning import Pin, Pinning, pin_of
-from tierd.tiering.watching.values import Replica, Stock
+from tierd.tiering.watching.pin_files import carry, drop_empty, folder_of, parts_in, tidy, topics_in, write_stable
+from tierd.tiering.watching.pinning import Pin, Pinning, pins_in
+from tierd.tiering.watching.values import Replica, Stock, joined_from
 
 
 @dataclass(frozen=True, slots=True)
 class OnlyHere:
+    """A segment that Kafka has deleted."""
+
     part: PartitionId
+    folder: Path
     view: SegmentView
+    stable: bool
     disk_bytes: int
     """What the disk gets back when its pin goes."""
 
+    @property
+    def place(self) -> Path:
+        """The pin directory."""
+        return self.folder.parent.parent
 
-def beyond(held: Sequence[OnlyHere], max_bytes: int | None) -> dict[PartitionId, int]:
-    """By partition: the offset below which pins must go so that *held*, the oldest first, takes no more than that."""
-    surplus = 0 if max_bytes is None else sum(one.disk_bytes for one in held) - max_bytes
-    going: dict[PartitionId, int] = {}
+
+def oldest(held: Iterable[OnlyHere], need_bytes: int) -> list[OnlyHere]:
+    """The first of *held* that together take *need_bytes*."""
+    going = []
     for one in held:
-        if surplus <= 0:
+        if need_bytes <= 0:
             break
-        going[one.part] = max(one.view.next_base, going.get(one.part, 0))
-        surplus -= one.disk_bytes
+        going.append(one)
+        need_bytes -= one.disk_bytes
     return going
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class _Pinned:
     """All of one partition; replaced as a whole, never changed."""
 
     folder: Path
     pins: Mapping[int, Pin]
-    """By base offset, ascending."""
-    active_base: int | None = None
-    """Of Kafka's log: what was pinned from there on is written to again, or cut off. None: not looked at yet."""
+    """By base offset."""
+    bases: tuple[int, ...] = ()
+    """Of Kafka's log: what was pinned from the last one on is written to again, or cut off. Empty: there is none."""
+
+    @cached_property
+    def stock(self) -> Stock:
+        closed = tuple(pin.view for base, pin in sorted(self.pins.items()) if not self.bases or base < self.bases[-1])
+        unsure = frozenset(base for base, pin in self.pins.items() if not pin.stable)
+        return Stock(self.folder, closed, unsure, joined_from(closed, self.bases[0]) if self.bases else 0)
+
+    @cached_property
+    def unsure_end(self) -> int | None:
+        stock = self.stock
+        return next(
+            (one.next_base for one in stock.closed if one.base in stock.unsure and one.base >= stock.joined_from), None
+        )
+
+    @cached_property
+    def stable(self) -> list[Span]:
+        return runs((base, pin.view.next_base) for base, pin in self.pins.items() if pin.stable)
+
+    @property
+    def ends(self) -> set[int]:
+        return {pin.view.next_base for pin in self.pins.values()}
 
 
 @dataclass(slots=True)
@@ -62,71 +93,100 @@ class Pins:
     _parts: dict[PartitionId, _Pinned] = field(default_factory=dict)
 
     def load(self) -> None:
-        """Take up what earlier runs have pinned: once, before anything else. Raises OSError."""
+        """Take up what earlier runs have pinned: once, before anything else. Raises DiskFull, OSError."""
         for topic in (topic for place in self.places.values() for topic in topics_in(place)):
             drop_empty(self.disk, topic)
             for part, folder in parts_in(topic) if topic.exists() else ():
-                self._keep(part, _Pinned(folder, {base: pin_of(folder, base) for base in log_bases(folder)}))
+                found = _Pinned(folder, pins_in(folder))
+                if part in self._parts:  # a move was cut short
+                    found = self._carried(self._parts[part], found, self._parts[part].pins)
+                self._keep(part, found)
 
     @property
     def parts(self) -> tuple[PartitionId, ...]:
         """Partitions with something pinned; Kafka may have deleted them since."""
         return tuple(self._parts)
 
+    @property
+    def names(self) -> dict[PartitionId, TopicPartition]:
+        """Of `parts`."""
+        return {
+            part: TopicPartition(one.folder.parent.name, part.partition) for part, one in self._parts.copy().items()
+        }
+
+    @property
+    def unsure_ends(self) -> dict[PartitionId, int]:
+        """The last stable offset that a partition has to reach for one more of its pins to be stable."""
+        return {part: one.unsure_end for part, one in self._parts.copy().items() if one.unsure_end is not None}
+
     def stock(self, part: PartitionId) -> Stock | None:
         """The closed segments that are pinned of *part*; None: there are none."""
         pinned = self._parts.get(part)
-        if pinned is None:
-            return None
-        end = pinned.active_base
-        return Stock(pinned.folder, tuple(pin.view for base, pin in pinned.pins.items() if end is None or base < end))
+        return None if pinned is None else pinned.stock
 
-    def pin(self, replica: Replica, above: int = 0, *, holes: bool = False) -> bool:
-        """Keep every closed segment of *replica* that has offsets from *above* on. Durable when it returns. False: call
-        it again once the bucket has what was pinned in another log directory, where the replica was before.
+    def pin(self, replica: Replica, settled: Sequence[Span] = (), stable_to: int = 0, *, holes: bool = False) -> None:
+        """Keep every closed segment of *replica* that is not *settled*; those up to *stable_to* are stable. Durable
+        when it returns.
 
         *holes*: the topic is compacted; of each segment that is kept which was seen first. Raises DiskFull, OSError:
         what could be pinned before, the oldest first, is; call it again.
         """
-        before = self._parts.get(replica.id)
-        folder = folder_of(self.places[replica.directory.parent], replica)
-        if before is not None and before.folder != folder:
-            if any(base < replica.bases[0] for base in before.pins):
-                return False  # what only the old pins have must be copied first
-            self._keep(replica.id, _Pinned(before.folder, {}))
-            before = None
-        pins = {} if before is None else dict(before.pins)
-        work = Pinning(self.disk, self.holder, replica, folder, pins, holes)
-        failure = work.run(above)
-        now = _Pinned(folder, dict(sorted(pins.items())), replica.bases[-1])
+        nothing = _Pinned(folder_of(self.places[replica.directory.parent], replica), {})
+        before = self._parts.get(replica.id, nothing)
+        if before.folder != nothing.folder:  # it has moved to another log directory
+            before = self._carried(before, nothing, [base for base in before.pins if base < replica.bases[0]])
+            self._keep(replica.id, before)
+        work = Pinning(self.disk, self.holder, replica, before.folder, dict(before.pins), holes)
+        failure = work.run(settled, stable_to)
+        now = _Pinned(before.folder, work.pins, replica.bases)
+        if now.pins and now.stable != before.stable:
+            write_stable(self.disk, now.folder, now.stable)
         if work.untidy:
             self._keep(replica.id, now)
-        elif pins:
+        elif now.pins:
             self._parts[replica.id] = now
         if failure is not None:
             raise failure
-        return True
 
-    def unpin(self, part: PartitionId, below: int) -> None:
-        """Let go of every segment that ends at *below* or before it: the bucket has it, or nobody wants it any more.
+    def left_behind(self, part: PartitionId) -> None:
+        """Kafka has no log of it here any more."""
+        if part in self._parts:
+            self._parts[part] = replace(self._parts[part], bases=())
 
-        Raises OSError.
-        """
+    def unpin(self, part: PartitionId, needless: Sequence[Span]) -> None:
+        """Let go of every segment that has no other offsets than these. Raises OSError."""
         pinned = self._parts.get(part)
-        if pinned is not None and any(pin.view.next_base <= below for pin in pinned.pins.values()):
-            left = {base: pin for base, pin in pinned.pins.items() if pin.view.next_base > below}
-            self._keep(part, _Pinned(pinned.folder, left, pinned.active_base))
+        if pinned is None or not needless:
+            return
+        end = max(stop for _, stop in needless)
+        left = {
+            base: pin
+            for base, pin in pinned.pins.items()
+            if base > end or not covers(needless, base, pin.view.next_base)
+        }
+        if len(left) < len(pinned.pins):
+            self._keep(part, replace(pinned, pins=left))
 
     def only_here(self) -> list[OnlyHere]:
         """Segments that Kafka has deleted and nothing but pins holds, the oldest first. Raises OSError."""
         found: list[OnlyHere] = []
         for part, pinned in self._parts.items():
-            for base, pin in pinned.pins.items():
-                path = pinned.folder / names.log_file(base)
+            for base in pinned.pins.keys() - pinned.bases:
+                path, pin = pinned.folder / names.log_file(base), pinned.pins[base]
                 facts = os.stat(path)
                 if facts.st_nlink == 0 or (facts.st_nlink == 1 and not path.is_symlink()):
-                    found.append(OnlyHere(part, pin.view, facts.st_blocks * 512))
+                    found.append(OnlyHere(part, pinned.folder, pin.view, pin.stable, facts.st_blocks * 512))
         return sorted(found, key=lambda one: (one.view.append_ms, one.view.base))
+
+    def _carried(self, source: _Pinned, target: _Pinned, bases: Collection[int]) -> _Pinned:
+        """*target* with the segments at *bases* of *source*, whose folder goes."""
+        both = {base: source.pins[base] for base in bases}
+        both |= {base: pin for base, pin in target.pins.items() if pin.stable or base not in both}
+        now = replace(target, pins=both)
+        carry(self.disk, source.folder, now.folder, bases, now.ends)
+        write_stable(self.disk, now.folder, now.stable)
+        tidy(self.disk, self.holder.drop, source.folder, (), ())
+        return now
 
     def _keep(self, part: PartitionId, pinned: _Pinned) -> None:
         """Have nothing of *part* but *pinned*."""
@@ -134,5 +194,4 @@ class Pins:
             self._parts[part] = pinned
         else:
             self._parts.pop(part, None)
-        ends = {pin.view.next_base for pin in pinned.pins.values()}
-        tidy(self.disk, self.holder.drop, pinned.folder, pinned.pins.keys(), ends)
+        tidy(self.disk, self.holder.drop, pinned.folder, pinned.pins.keys(), pinned.ends)

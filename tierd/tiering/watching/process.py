@@ -1,6 +1,6 @@
 """The tierer's process beside a Kafka broker: an archive's, which looks at the bucket and reads, and a `WatchTierer`.
 
-First message: Configure; from then on closed segments are kept. Then OpenArchive and all that an archive is asked;
+First Configure, then OpenArchive, from which on closed segments are kept; then all that an archive is asked.
 NextFollowed and Tailing are about Kafka's own files.
 """
 
@@ -58,7 +58,7 @@ class WatchProcess(ArchiveProcess):
             open_catalog(options.state_dir / COPIES),
             await asyncio.to_thread(beside, options.watch, options.node_id, self._disk, self._clock),
             disk=self._disk,
-            settled_from=survey.settled_from,
+            survey=survey,
             forget=reader.forget,
             fatal=self.fatal,
         )
@@ -85,6 +85,10 @@ class WatchProcess(ArchiveProcess):
     def _moved(self, ends: Mapping[PartitionId, Ends]) -> None:
         self._send(w.EndsMoved(tuple(w.PartitionEnds(part, one) for part, one in ends.items())))
 
+    async def _run(self, message: m.Run) -> m.Message:
+        await self._open_watching().following.look()  # "all" includes what Kafka has closed a moment ago
+        return await super()._run(message)
+
     async def _ping(self, message: m.Ping) -> m.Alive:
         alive = await super()._ping(message)
         return alive if self._watching is None else replace(alive, kept_bytes=self._watching.keeping.only_here_bytes)
@@ -92,15 +96,15 @@ class WatchProcess(ArchiveProcess):
     async def _open_archive(self, message: m.OpenArchive) -> m.Message:
         """Answers without a topic when the bucket is silent: what closes is to be kept meanwhile."""
         tierer = self._open_watching()
+        self._always = asyncio.create_task(tierer.follow()), asyncio.create_task(tierer.tail(self._moved))
+        for task in self._always:
+            task.add_done_callback(self._looked)
         self._opened = asyncio.create_task(self._open_bucket(tierer))
         done, _ = await asyncio.wait({self._opened}, timeout=tierer.state.options.silence_ms / 1000)
         for task in done:
             task.result()
         if not done:
             self._opened.add_done_callback(self._looked)
-        self._always = asyncio.create_task(tierer.follow()), asyncio.create_task(tierer.tail(self._moved))
-        for task in self._always:
-            task.add_done_callback(self._looked)
         tierer.schedule()
         return m.ArchiveOpened(message.call, ())
 
@@ -117,8 +121,9 @@ class WatchProcess(ArchiveProcess):
                 retry_s = min(2 * retry_s, 30.0)
             else:
                 break
-        self._looking = asyncio.create_task(keeper.run())
+        self._looking = asyncio.create_task(keeper.run(by_heads=True))
         self._looking.add_done_callback(self._looked)
+        tierer.following.asked.set()
 
     async def close(self) -> None:
         running = [*self._always, *([] if self._opened is None else [self._opened])]

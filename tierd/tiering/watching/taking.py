@@ -21,6 +21,7 @@ from tierd.tiering.intake import list_segments
 from tierd.tiering.part_intake import PartIntake
 from tierd.tiering.rows import CatalogSegment
 from tierd.tiering.segments import RemoteSegment
+from tierd.tiering.watching.bucket import require_unclaimed
 
 log = logging.getLogger(__name__)
 
@@ -55,11 +56,13 @@ class Taking:
         """Fill the catalog with what the bucket has of *part*, which this broker leads in *epoch*; *epochs* are those
         of its log. Write the head then, and call `again`.
 
-        Raises ClaimLost when another broker has led it since, RemoteUnavailable.
+        Raises ClaimLost when another broker has led it since, StartRefused, RemoteUnavailable.
         """
         head, rotten = self._head(name, part)
         if head is not None and head.node is not None and head.epoch > epoch:
             raise ClaimLost(f"{name}: broker {head.node} leads it since epoch {head.epoch}, this one did in {epoch}")
+        if head is None or head.node is None:  # `serve --recover` may have taken the bucket while this one runs
+            require_unclaimed(self.bucket)
         self.catalog.forget(part)
         return Taken(head, self._look(name, part, head, epochs, rotten=rotten))
 

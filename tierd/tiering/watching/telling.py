@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 
 from tierd.base.ids import PartitionId
 from tierd.storage.view import FollowedPartition
-from tierd.tiering.watching.values import Ends, Replica, Stock
+from tierd.tiering.watching.values import Ends, Replica, Stock, joined_from
 
 _AT_ONCE = 500
 """Partitions in one answer."""
@@ -56,18 +56,12 @@ class Telling:
 
 def followed(replica: Replica, stock: Stock | None, ends: Ends, topic_partitions: int) -> FollowedPartition:
     """*stock*: what is kept of it, if only because Kafka deletes it."""
-    start = replica.bases[0]
-    for segment in reversed(() if stock is None else stock.closed):
-        if segment.base < start:
-            if segment.next_base < start:
-                break  # there is a hole
-            start = segment.base
     return FollowedPartition(
         name=replica.name,
         id=replica.id,
         topic_partitions=topic_partitions,
         directories=(replica.directory,) if stock is None else (replica.directory, stock.directory),
-        start=start,
+        start=replica.bases[0] if stock is None else joined_from(stock.closed, replica.bases[0]),
         active_base=replica.bases[-1],
         high_watermark=ends.high_watermark,
         last_stable=ends.last_stable,

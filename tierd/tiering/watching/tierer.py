@@ -8,27 +8,33 @@ import logging
 import os
 import socket
 from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
 
 from tierd import __version__
 from tierd.base.clock import Clock
 from tierd.base.disk import Disk
-from tierd.base.errors import RemoteUnavailable
-from tierd.base.ids import PartitionId, Uuid
+from tierd.base.errors import StartRefused, TierdError
+from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.config.state_files import CUTS
 from tierd.remote.nodes import NodeReport, put_node
 from tierd.remote.open import Bucket
 from tierd.remote.view import Claim, ClaimState
+from tierd.tiering.archive.survey import Survey
+from tierd.tiering.bucket_look import probe_bucket
 from tierd.tiering.catalog import Catalog
-from tierd.tiering.jobs import Job
 from tierd.tiering.keys import check_keys
 from tierd.tiering.options import TiererOptions
 from tierd.tiering.runs import Run
 from tierd.tiering.tierer import Tierer
 from tierd.tiering.untouched import Untouched
+from tierd.tiering.watching.asking import Asking
 from tierd.tiering.watching.backlog import Pace, backlog
 from tierd.tiering.watching.beside import Beside
 from tierd.tiering.watching.bucket import enter
+from tierd.tiering.watching.filler import Filler
+from tierd.tiering.watching.filling import Filling
 from tierd.tiering.watching.following import Following
+from tierd.tiering.watching.given_up import GivenUp
 from tierd.tiering.watching.hints import Hints
 from tierd.tiering.watching.keeping import Keeping
 from tierd.tiering.watching.known import Known
@@ -38,12 +44,14 @@ from tierd.tiering.watching.values import Ends
 
 log = logging.getLogger(__name__)
 
+_ASIDE = 4
+"""Threads: one each for the disk, the cluster, the live ends and a verb."""
 _TAIL_S = 0.1
 _REPORT_MS = 60_000
 
 
 class WatchTierer(Tierer):
-    """`enter` the bucket, then `look` again and again; `schedule` begins what happens by the clock."""
+    """`enter` the bucket, and `follow` the broker; `schedule` begins what happens by the clock."""
 
     state: WatchState
 
@@ -56,30 +64,27 @@ class WatchTierer(Tierer):
         beside: Beside,
         *,
         disk: Disk,
-        settled_from: Callable[[PartitionId, int], int],
+        survey: Survey,
         forget: Callable[[Uuid], None],
         fatal: Callable[[BaseException], None] | None = None,
     ) -> None:
-        """*settled_from*: up to where the bucket has all offsets of a partition from one on, for good."""
+        """*survey*: what the bucket has of all partitions; somebody else keeps it looking."""
         super().__init__(
             options, clock, bucket, catalog, Untouched(), disk=disk, forget=forget, fatal=fatal, kind=WatchState
         )
         assert options.watch is not None
         self.state.node = options.node_id
         self._beside = beside
-        self.leading = Leading(self.state, self.publisher, disk, options.state_dir / CUTS)
-        known = Known(options.node_id, options.watch.compacted)
-        self.keeping = Keeping(self.state, known, beside.pins, options.watch.pin_max_bytes, settled_from)
-        self.following = Following(
-            self.state,
-            beside.log_dirs,
-            options.watch.wants,
-            known,
-            self.keeping,
-            beside.cluster,
-            self.leading,
-            self.copying,
-        )
+        self._aside = ThreadPoolExecutor(_ASIDE, "watch")
+        known, given_up = Known(options.node_id, options.watch.compacted, options.watch.wants), GivenUp(catalog)
+        asking = Asking(known, beside.cluster, self._aside)
+        self.keeping = Keeping(self.state, known, beside.pins, given_up, options.watch.pin_max_bytes, survey.settled)
+        self.leading = Leading(self.state, known, asking.book.known, beside.pins, survey, self.publisher, self.copying)
+        filling = Filling(self.state, known, beside.pins, given_up, survey, self._filler)
+        self.following = Following(known, self.keeping, asking, self.leading, filling)
+        for row in catalog.partitions():  # others may have led them since
+            catalog.forget(row.part)
+        self._reported: tuple[int, object] = (0, None)
         self._tailed: tuple[PartitionId, ...] = ()
         self._some_tailed = asyncio.Event()
         self._pace = Pace()
@@ -89,6 +94,11 @@ class WatchTierer(Tierer):
         state = self.state
         check_keys(state.catalog, state.bucket.ring)
         state.run = Run(epoch=0, incarnation=Uuid(os.urandom(16)), topics=(), held=True)
+        if state.bucket.url.startswith("s3:") and not await probe_bucket(state):
+            raise StartRefused(
+                f"{state.bucket.url} has no conditional writes (If-Match, If-None-Match): the tierds of a cluster would"
+                " write over each other's heads. Use a server that has them"
+            )
         await state.blocking(lambda: enter(state.bucket, state.catalog, self._beside.cluster_id, state.clock.now_ms()))
         state.set_claim(Claim(state=ClaimState.HELD, epoch=0))
 
@@ -99,12 +109,7 @@ class WatchTierer(Tierer):
         hints = Hints(self._beside.log_dirs)
         await hints.start()
         try:
-            await self.following.look()
-            await self.report()  # the others shall not wait for the first tick
-            while True:
-                self._pace.note(self.state.clock.monotonic_ms(), self.copying.totals.bytes)
-                await hints.wait(longest_s)
-                await self.following.look()
+            await self.following.run(lambda: hints.wait(longest_s), self._report)
         finally:
             await hints.close()
 
@@ -122,14 +127,19 @@ class WatchTierer(Tierer):
         self._tailed = parts
         (self._some_tailed.set if parts else self._some_tailed.clear)()
 
-    def schedule(self, *others: tuple[Job, int]) -> None:
-        super().schedule((self.report, _REPORT_MS), *others)
+    def _filler(self, name: TopicPartition, part: PartitionId) -> Filler:
+        folder = self.state.options.state_dir / CUTS / "filling"
+        return Filler(self.state, self.copying.tries.parts(), self._disk, folder, name, part)
 
-    async def report(self) -> None:
-        """Say in the bucket how far this broker's partitions are archived."""
-        state = self.state
-        if not state.held:
+    async def _report(self) -> None:
+        """Say in the bucket how far this broker's partitions are archived: soon after a change, else now and again."""
+        state, now_ms = self.state, self.state.clock.monotonic_ms()
+        self._pace.note(now_ms, self.copying.totals.bytes)
+        news = (len(state.led), self.copying.totals.segments, self.following.notes())
+        last_ms, last = self._reported
+        if not state.held or now_ms - last_ms < (_REPORT_MS if news == last else state.options.remote.head_interval_ms):
             return
+        self._reported = now_ms, news
         waiting = [segment for part in state.views for segment in self.copying.uncopied(part)]
         report = NodeReport(
             node=state.options.node_id,
@@ -145,7 +155,7 @@ class WatchTierer(Tierer):
         )
         try:
             await state.blocking(lambda: put_node(state.bucket.store, state.bucket.keys, report))
-        except RemoteUnavailable as error:
+        except TierdError as error:
             log.info("what this node does is not told: %s", error)
 
     def notes(self) -> list[str]:
@@ -155,4 +165,8 @@ class WatchTierer(Tierer):
 
     def _copied(self, part: PartitionId) -> None:
         """What comes after a part of a segment, or behind what was lost, is to be seen at once."""
-        self._spawn(self.following.renew(part))
+        self._spawn(self.leading.show(part))
+
+    async def close(self) -> None:
+        self._aside.shutdown(wait=False, cancel_futures=True)
+        await super().close()

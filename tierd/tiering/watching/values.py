@@ -1,10 +1,11 @@
 """What is known of a Kafka broker's partitions: from its directories, and from its cluster."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
+from tierd.base.spans import Span
 from tierd.storage.view import SegmentView
 
 
@@ -28,6 +29,26 @@ class Stock:
     directory: Path
     """Where they lie under Kafka's names, with what belongs to them."""
     closed: tuple[SegmentView, ...]
+    unsure: frozenset[int] = frozenset()
+    """Bases of those that are not known to lie below the last stable offset: a replica may still cut them off."""
+    joined_from: int = 0
+    """From this offset on they lead without a hole to Kafka's log. What is unsure below it stays so."""
+
+    @property
+    def stable(self) -> "Stock":
+        return Stock(self.directory, tuple(one for one in self.closed if one.base not in self.unsure))
+
+    @property
+    def spans(self) -> list[Span]:
+        return [(one.base, one.next_base) for one in self.closed]
+
+
+def joined_from(closed: Sequence[SegmentView], start: int) -> int:
+    """Where the run of *closed* segments begins that ends exactly at *start*."""
+    for segment in reversed(closed):
+        if segment.next_base == start:
+            start = segment.base
+    return start
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

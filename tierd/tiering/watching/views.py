@@ -15,6 +15,20 @@ def across(stock: Stock, copied_to: int | None) -> SegmentView | None:
     return next((one for one in stock.closed if one.base < copied_to < one.next_base), None)
 
 
+def in_a_row(stock: Stock, copied_to: int) -> Stock:
+    """What the copier may take as it is, one after the other: up to the first segment that has to be cut."""
+    row: list[SegmentView] = []
+    end = copied_to
+    for one in stock.closed:
+        if one.base in stock.unsure and one.base < stock.joined_from:
+            continue
+        if one.next_base > copied_to and one.base < end:
+            break
+        row.append(one)
+        end = max(end, one.next_base)
+    return replace(stock, closed=tuple(row))
+
+
 def view_of(
     name: TopicPartition,
     part: PartitionId,
@@ -34,7 +48,7 @@ def view_of(
         log_start=log_start,
         local_start=stock.closed[0].base if stock.closed else end,
         log_end=max(end, ends.high_watermark),
-        last_stable=ends.last_stable,
+        last_stable=min([ends.last_stable, *(one.base for one in stock.closed if one.base in stock.unsure)]),
         recovery_point=ends.high_watermark,
         leader_epoch=ends.leader_epoch,
         closed=stock.closed,

@@ -1,0 +1,104 @@
+"""A recorded bucket in memory, and looks at it as an archive takes them."""
+
+import json
+from dataclasses import dataclass
+from pathlib import Path
+
+from kit.clock import FakeClock
+from kit.golden import golden
+from tierd.base.ids import PartitionId, Uuid
+from tierd.remote import crc
+from tierd.remote.heads import Head
+from tierd.remote.keys import Keys
+from tierd.remote.memory import MemoryStore
+from tierd.remote.open import Bucket
+from tierd.remote.readonly import ReadOnlyStore
+from tierd.remote.view import ArchivedPartition, ArchivedTopic
+from tierd.tiering.archive.survey import Changes, Survey
+from tierd.tiering.catalog import Catalog
+from tierd.tiering.intake import entry_of
+
+KEYS = Keys("tier/")
+PLAIN = Uuid.parse("pysNnPZjQveUrPTnyXRpQQ")
+PART = PartitionId(PLAIN, 0)
+END = 240
+
+
+@dataclass(frozen=True)
+class Seen:
+    topics: dict[Uuid, ArchivedTopic]
+    changes: Changes
+
+    @property
+    def gone(self) -> tuple[Uuid, ...]:
+        return tuple(self.changes.gone)
+
+    @property
+    def rearranged(self) -> tuple[PartitionId, ...]:
+        return tuple(self.changes.rearranged)
+
+
+class Looking:
+    """A recorded bucket in memory, and a survey of it that can only read."""
+
+    def __init__(self, root: Path, variant: str = "plain") -> None:
+        self.store = MemoryStore(FakeClock())
+        folder = golden("aiven") / f"bucket-{variant}"
+        for path in sorted(folder.rglob("*.*")):
+            self.put(path.relative_to(folder).as_posix(), path.read_bytes())
+        self.catalog = Catalog.open(root / "catalog.sqlite")
+        self.survey = self.anew()
+        self.gets: list[str] = []
+        self.store.before = lambda operation, key: self.gets.append(key) if operation.startswith("get") else None
+
+    def anew(self) -> Survey:
+        """As a tierer that has just been started; the catalog stays."""
+        return Survey(Bucket(ReadOnlyStore(self.store), KEYS, "memory:"), self.catalog)
+
+    def put(self, key: str, data: bytes) -> None:
+        self.store.put(key, data, crc32c=crc.crc32c(data))
+
+    def look(self) -> "Seen":
+        self.gets.clear()
+        return Seen(self.survey.look(), self.survey.changes())
+
+    def topic(self) -> ArchivedTopic:
+        (topic,) = self.look().topics.values()
+        return topic
+
+    def part(self) -> ArchivedPartition:
+        return self.topic().partitions[0]
+
+    def keys(self, base: int) -> list[str]:
+        """Those of the segment at *base*: indexes, log, manifest."""
+        return sorted(info.key for info in self.store.list("tier/") if f"/{base:020d}-" in info.key)
+
+    def take_away(self, *keys: str) -> dict[str, bytes]:
+        kept = {key: self.store.get(key) for key in keys}
+        self.store.delete(keys)
+        return kept
+
+    def put_back(self, kept: dict[str, bytes]) -> None:
+        for key, data in kept.items():
+            self.put(key, data)
+
+    def copy_as(self, topic_id: Uuid, *, written_ms: int) -> None:
+        """All of it once more, under another id of the same name."""
+        for info in list(self.store.list("tier/plain-")):
+            data = self.store.get(info.key)
+            if info.key.endswith(".rsm-manifest"):
+                document = json.loads(data)
+                metadata = document["remoteLogSegmentMetadata"]
+                metadata["remoteLogSegmentId"]["topicIdPartition"]["topicId"] = str(topic_id)
+                metadata["eventTimestampMs"] = written_ms
+                data = json.dumps(document).encode()
+            self.put(info.key.replace(str(PLAIN), str(topic_id)), data)
+
+
+def head_of(looking: Looking) -> Head:
+    """As tierd would write it, of the segments that were seen."""
+    entries = tuple(entry_of(row) for row in looking.catalog.segments(PART))
+    return Head(
+        topic="plain", topic_id=PLAIN, partition=0, epoch=3, incarnation=PLAIN, updated_ms=0, copied_to=END,
+        entries=entries,
+    )  # fmt: skip

@@ -1,0 +1,92 @@
+"""The tierer beside a Kafka broker, without its process: a test says when it looks."""
+
+import asyncio
+from collections.abc import Mapping
+from itertools import pairwise
+from pathlib import Path
+
+from tierd.base.clock import SystemClock
+from tierd.base.ids import PartitionId
+from tierd.config.model import Remote
+from tierd.remote.keys import Keys
+from tierd.remote.memory import MemoryStore
+from tierd.remote.open import Bucket
+from tierd.storage.batch import walk
+from tierd.storage.disk import PosixDisk
+from tierd.storage.records import iter_records
+from tierd.tiering.archive.survey import Survey
+from tierd.tiering.catalog import Catalog
+from tierd.tiering.lifecycle import CopyState
+from tierd.tiering.options import TiererOptions
+from tierd.tiering.watching.beside import beside
+from tierd.tiering.watching.options import WatchOptions
+from tierd.tiering.watching.tierer import WatchTierer
+
+KEYS = Keys("p/")
+
+
+class Neighbour:
+    """It archives one topic, and fills in what it can without waiting for others."""
+
+    def __init__(self, root: Path, store: MemoryStore, log_dir: Path, node: int, bootstrap: str, topic: str) -> None:
+        state = root / f"state-{node}"
+        state.mkdir(parents=True)
+        watch = WatchOptions(
+            log_dirs=(log_dir,),
+            pin_dirs=(root / f"pins-{node}",),
+            pin_by_links=True,
+            pin_max_bytes=None,
+            include=(topic,),
+            exclude=(),
+            compacted=False,
+            rescan_ms=100,
+            client={"bootstrap.servers": bootstrap},
+        )
+        options = TiererOptions(remote=Remote(url="file:/memory"), state_dir=state, node_id=node, watch=watch)
+        self.store = store
+        self.bucket = Bucket(store, KEYS, "memory:")
+        self.shown = Catalog.open(state / "catalog.sqlite")
+        self.survey = Survey(self.bucket, self.shown)
+        disk, clock = PosixDisk(), SystemClock()
+        self.tierer = WatchTierer(
+            options,
+            clock,
+            self.bucket,
+            Catalog.open(state / "copies.sqlite"),
+            beside(watch, node, disk, clock),
+            disk=disk,
+            survey=self.survey,
+            forget=lambda _: None,
+        )
+
+        self.tierer.following.filling.between = lambda least, most: 0
+
+    async def pin(self) -> None:
+        """All that it does while the bucket is away."""
+        await self.tierer.following.keep()
+        await self.tierer.following.ask()
+
+    async def round(self) -> None:
+        """Look, copy all that may be copied, and let go of what the bucket has."""
+        tierer = self.tierer
+        await tierer.following.look()
+        while tierer.copying.under_way or any(tierer.copying.plan(part).segments for part in tierer.state.views):
+            await asyncio.sleep(0.01)
+        await tierer.publisher.tick()
+        await asyncio.to_thread(self.survey.look, by_heads=True)
+        await tierer.following.filling.look()
+        await tierer.following.look()
+
+    def records(self, part: PartitionId) -> Mapping[int, bytes]:
+        """Those that count, by offset, out of the bucket; the segments follow each other without a gap."""
+        rows = [row.remote for row in self.shown.segments(part, CopyState.COPY_FINISHED)]
+        assert all(one.next_base == two.base for one, two in pairwise(rows))
+        found: dict[int, bytes] = {}
+        for row in rows:
+            raw = self.bucket.store.get(row.log_key)
+            for position, header in walk(raw):
+                batch = raw[position : position + header.size_bytes]
+                for record in iter_records(batch, header, row.stem):
+                    assert record.offset not in found
+                    found[record.offset] = record.value or b""
+        return found

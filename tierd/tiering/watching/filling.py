@@ -1,0 +1,86 @@
+"""Finds pinned records that no leader is going to copy, and has them copied from here. Loop thread only.
+
+That is when the leader's tierd was down for longer than Kafka's retention, or when a partition has moved to other
+brokers, or was deleted, while the bucket was away.
+"""
+
+import logging
+import random
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+
+from tierd.base.errors import TierdError
+from tierd.base.ids import PartitionId, TopicPartition
+from tierd.tiering.archive.survey import Survey
+from tierd.tiering.watching.filler import Filler
+from tierd.tiering.watching.given_up import GivenUp
+from tierd.tiering.watching.holes import lacking, unrecorded
+from tierd.tiering.watching.known import Known
+from tierd.tiering.watching.pins import Pins
+from tierd.tiering.watching.state import WatchState
+
+log = logging.getLogger(__name__)
+
+_FILL, _RECORD = (1, 3), (4, 5)
+"""For how many exchanges through the bucket a hole is left alone: several tierds may have its records, one of them is
+enough, and any of them comes before one that has given them up."""
+
+_Hole = tuple[PartitionId, int, tuple[int, int]]
+"""Its first offset, and one of the two above."""
+
+
+@dataclass(slots=True)
+class Filling:
+    """`look` again and again; what fails is tried again after the same wait."""
+
+    state: WatchState
+    known: Known
+    pins: Pins
+    given_up: GivenUp
+    survey: Survey
+    filler: Callable[[TopicPartition, PartitionId], Filler]
+    between: Callable[[float, float], float] = random.uniform
+    _due_ms: dict[_Hole, float] = field(default_factory=dict)
+
+    async def look(self) -> None:
+        state, remote = self.state, self.state.options.remote
+        if not state.held or state.paused is not None:
+            return
+        found = self._to_fill() | self._to_record()
+        now_ms, exchange_ms = state.clock.monotonic_ms(), remote.head_interval_ms + remote.refresh_interval_ms
+        self._due_ms = {hole: self._due_ms.get(hole, now_ms + exchange_ms * self.between(*hole[2])) for hole in found}
+        for hole, work in found.items():
+            if self._due_ms[hole] <= now_ms:
+                del self._due_ms[hole]
+                try:
+                    await state.blocking(work)
+                except (TierdError, OSError) as error:
+                    facts = {"partition": str(hole[0]), "start": hole[1]}
+                    log.warning("what the bucket lacks is not filled in yet: %s", error, extra=facts)
+
+    def _to_fill(self) -> dict[_Hole, Callable[[], None]]:
+        found: dict[_Hole, Callable[[], None]] = {}
+        for part, name in self.pins.names.items():
+            stock, head = self.pins.stock(part), self.survey.heads.get(part)
+            if stock is None or not self.known.wants(name.topic):
+                continue
+            stock, left_behind = stock.stable, not self.known.has(part)
+            if head is None:
+                missing = stock.spans if left_behind else []
+            else:
+                missing = lacking(head, stock.spans, beyond_end=left_behind)
+            if missing:
+                found[part, missing[0][0], _FILL] = partial(self.filler(name, part).fill, stock, beyond_end=left_behind)
+        return found
+
+    def _to_record(self) -> dict[_Hole, Callable[[], None]]:
+        found: dict[_Hole, Callable[[], None]] = {}
+        for part, head in self.survey.heads.items() if self.given_up else ():
+            gaps = self.given_up.of(part)
+            if missing := unrecorded(head, gaps):
+                filler = self.filler(TopicPartition(head.topic, head.partition), part)
+                found[part, missing[0].start, _RECORD] = partial(filler.record, head, gaps)
+            elif gaps and max(gap.stop for gap in gaps) <= (head.copied_to or 0):
+                self.given_up.forget(part)
+        return found

@@ -1,0 +1,37 @@
+"""Pinned offsets that had to go for lack of room: remembered until the bucket has them from elsewhere, or says so."""
+
+import threading
+
+from tierd.base.ids import PartitionId
+from tierd.remote.heads import Gap
+from tierd.tiering.catalog import Catalog
+from tierd.tiering.dropped import DroppedOffsets
+
+_KEY = "given_up"
+
+
+class GivenUp:
+    """Any thread. Changes are durable when they return, and raise DiskFull."""
+
+    def __init__(self, catalog: Catalog) -> None:
+        self._catalog = catalog
+        self._offsets = DroppedOffsets(catalog.get(_KEY))
+        self._lock = threading.Lock()
+
+    def __bool__(self) -> bool:
+        return bool(self._offsets)
+
+    def of(self, part: PartitionId) -> tuple[Gap, ...]:
+        return self._offsets.of(part)
+
+    def add(self, part: PartitionId, gap: Gap) -> None:
+        with self._lock:
+            self._keep(self._offsets.with_one(part, gap))
+
+    def forget(self, part: PartitionId) -> None:
+        with self._lock:
+            self._keep(self._offsets.without(part))
+
+    def _keep(self, text: str) -> None:
+        self._catalog.put(_KEY, text)
+        self._offsets.now(text)

@@ -1,0 +1,79 @@
+"""What the copier is shown of one partition that this broker leads: its pins, or first a part of a segment."""
+
+import asyncio
+import logging
+import shutil
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from tierd.base.disk import Disk
+from tierd.base.errors import CorruptFile
+from tierd.remote.errors import NotFound
+from tierd.storage.view import PartitionView, SegmentView
+from tierd.tiering.lifecycle import CopyState
+from tierd.tiering.watching.cuts import cut_out, fetch_good_part
+from tierd.tiering.watching.pins import Pins
+from tierd.tiering.watching.state import WatchState
+from tierd.tiering.watching.taking import Torn
+from tierd.tiering.watching.values import Ends, Replica, Stock
+from tierd.tiering.watching.views import across, in_a_row, view_of
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(slots=True)
+class Showing:
+    """For as long as the broker leads it in one epoch. Loop thread only."""
+
+    state: WatchState
+    disk: Disk
+    pins: Pins
+    folder: Path
+    """For the part of a segment; what lies there is made anew."""
+    replica: Replica
+    torn: Torn | None
+    """Its good part is still to be copied anew."""
+    _part: SegmentView | None = None
+    _made_of: object = None
+    _one: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+    async def view(self, ends: Ends) -> PartitionView | None:
+        """None: it is as it was. Raises TierdError, OSError."""
+        async with self._one:
+            state, replica = self.state, self.replica
+            row, stock = state.catalog.partition(replica.id), self.pins.stock(replica.id)
+            if row is None or self._made_of == (row, stock, ends):
+                return None
+            log_start = row.log_start or 0
+            shown = await self._next(stock or Stock(replica.directory, ()), max(row.copied_to or 0, log_start))
+            self._made_of = (row, stock, ends)
+            settings = state.options.topics.resolve(replica.name.topic, adopted=True)
+            return view_of(replica.name, replica.id, shown, ends, settings, log_start)
+
+    async def _next(self, stock: Stock, copied_to: int) -> Stock:
+        if self._part is not None and self._part.next_base <= copied_to:
+            await self.state.blocking(lambda: shutil.rmtree(self.folder, ignore_errors=True))
+            self._part = None
+        if self._part is None and (self.torn is not None or across(stock.stable, copied_to) is not None):
+            self._part = await self.state.blocking(lambda: self._cut(stock, copied_to))
+        return in_a_row(stock, copied_to) if self._part is None else Stock(self.folder, (self._part,))
+
+    def _cut(self, stock: Stock, copied_to: int) -> SegmentView | None:
+        """In a thread."""
+        first, torn, made = across(stock.stable, copied_to), self.torn, None
+        if first is not None:
+            made = cut_out(self.disk, stock.directory, self.folder, first, copied_to, first.next_base)
+        elif torn is not None and self.replica.bases[0] > torn.segment.base:  # else the disk has, or will have, all
+            made = self._good_part(torn)
+        self.torn = None
+        return made
+
+    def _good_part(self, torn: Torn) -> SegmentView | None:
+        state, source = self.state, self.replica.directory
+        rows = state.catalog.segments(self.replica.id, CopyState.COPY_FINISHED)
+        before = next((row.remote for row in rows if row.remote.next_base == torn.segment.base), None)
+        try:
+            return fetch_good_part(state.bucket, self.disk, source, self.folder, torn.segment, torn.stop, before)
+        except (NotFound, CorruptFile) as error:
+            log.error("what is good of a segment in the bucket is lost: %s", error)
+            return None

@@ -4,41 +4,21 @@ A head is an index of the manifests plus three facts that are nowhere else in th
 the epoch lineage that decides which segments count. It may lag behind the manifests, never run ahead of them.
 """
 
-from collections.abc import Callable
-from dataclasses import dataclass
+import os
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
 
+from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
-from tierd.remote.documents import Document, Id, OnRotten
-from tierd.remote.errors import ClaimLost, PreconditionFailed
+from tierd.remote.crc import crc32c
+from tierd.remote.documents import Document, Id, NewerFormat, OnRotten
+from tierd.remote.errors import ClaimLost, NotFound, PreconditionFailed
 from tierd.remote.keys import HeadKey, Keys
 from tierd.remote.manifest import EpochStart
+from tierd.remote.pages import HeadEntry, Page, by_page, fold, parse_page
 from tierd.remote.store import ObjectStore
 
 _TRIES = 5
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class HeadEntry:
-    """A committed segment over offsets [base, next_base), with what a reader needs to do without its manifest."""
-
-    base: int
-    next_base: int
-    segment_id: Id
-    size_bytes: int
-    """Of the segment; 0: the range is empty and no object exists."""
-    index_sizes: tuple[int, ...]
-    """Stored sizes of the parts of `.indexes` in their order, four or five; empty for an empty range."""
-    largest_timestamp_ms: int | None = None
-    largest_timestamp_offset: int | None = None
-    append_ms: int | None = None
-    records: int | None = None
-    log_crc: int | None = None
-    indexes_crc: int | None = None
-    epochs: tuple[EpochStart, ...] = ()
-    stored_bytes: int | None = None
-    """Of the `.log` object when it is compressed or encrypted: then the manifest is needed to read it."""
-    key_id: str | None = None
-    """The key under which its objects are encrypted."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -73,8 +53,10 @@ class Head:
     begun_at: int | None = None
     """Beside a Kafka cluster: log start before retention has moved it. Some replica may have earlier offsets."""
     gaps: tuple[Gap, ...] = ()
+    pages: tuple[Page, ...] = field(default=(), compare=False)
+    """Where the older entries lie in the bucket; `update_head` decides that."""
     entries: tuple[HeadEntry, ...] = ()
-    """Committed segments, ascending; all of them while no pages are written."""
+    """Committed segments, ascending: all of them here, in the object only those behind its pages."""
 
     @property
     def released_to(self) -> int:
@@ -99,7 +81,51 @@ HEAD = Document(Head)
 
 def read_head(store: ObjectStore, keys: Keys, topic: str, topic_id: Uuid, partition: int) -> StoredHead | None:
     """None when the partition has no head. Raises CorruptFile, NewerFormat."""
-    return _stored(*HEAD.now(store, keys.head(topic, topic_id, partition), None))
+    return _stored(*load_head(store, keys, keys.head(topic, topic_id, partition)))
+
+
+def load_head(
+    store: ObjectStore, keys: Keys, key: str, on_rotten: OnRotten | None = None, before: Head | None = None
+) -> tuple[Head | None, str | None]:
+    """As `Document.now`, with the entries of its pages; those that *before* had are not read again. A head whose page
+    is lost or damaged is one that does not parse."""
+    head, etag = HEAD.now(store, key, on_rotten)
+    known = {} if before is None else by_page(before.entries, before.pages)
+    while head is not None and head.pages:
+        try:
+            older = [one for page in head.pages for one in known.get(page) or _read_page(store, keys, head, page)]
+            return replace(head, entries=(*older, *head.entries)), etag
+        except NewerFormat:
+            raise
+        except CorruptFile as error:
+            failed, failed_etag = head, etag
+            head, etag = HEAD.now(store, key, on_rotten)
+            if etag != failed_etag:
+                continue  # a later head has other pages, and that one was swept
+            if on_rotten is None:
+                raise
+            on_rotten(HEAD.encode(failed), str(error))
+            return None, etag
+    return head, etag
+
+
+def _read_page(store: ObjectStore, keys: Keys, head: Head, page: Page) -> tuple[HeadEntry, ...]:
+    key = _page_key(keys, head, page)
+    try:
+        return parse_page(store.get(key), page, key)
+    except NotFound as error:
+        raise CorruptFile(key, 0, "a head names this page, and it is not there") from error
+
+
+def _write_pages(store: ObjectStore, keys: Keys, head: Head, old: Sequence[Page]) -> Iterator[Page]:
+    for page, raw in fold(head.entries, old, lambda: Uuid(os.urandom(16))):
+        if raw is not None:
+            store.put(_page_key(keys, head, page), raw, crc32c=crc32c(raw))
+        yield page
+
+
+def _page_key(keys: Keys, head: Head, page: Page) -> str:
+    return keys.page(head.topic, head.topic_id, head.partition, page.start, page.stop - 1, page.page_id)
 
 
 def update_head(
@@ -123,15 +149,17 @@ def update_head(
     stored, etag = known, None if known is None else known.etag
     for attempt in range(_TRIES):
         if known is None or attempt:
-            head, etag = HEAD.now(store, key, on_rotten)
+            head, etag = load_head(store, keys, key, on_rotten)
             stored = _stored(head, etag)
         new = change(stored.head if stored else None)
         if stored is not None and _outranks(stored.head, new):
             raise ClaimLost(f"{key} was written by epoch {stored.head.epoch}, above our {new.epoch}")
         if stored is not None and new == stored.head:
             return stored
+        new = replace(new, pages=tuple(_write_pages(store, keys, new, stored.head.pages if stored else ())))
+        newest = replace(new, entries=new.entries[sum(page.entries for page in new.pages) :])
         try:
-            info = HEAD.put(store, key, new, if_none_match=etag is None, if_match=etag)
+            info = HEAD.put(store, key, newest, if_none_match=etag is None, if_match=etag)
         except PreconditionFailed:
             continue
         return StoredHead(new, info.etag)

@@ -71,6 +71,7 @@ class PageKey:
     partition: int
     first: int
     last: int
+    page_id: Uuid
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,10 +163,10 @@ class Keys:
     def pages_folder(self, topic: str, topic_id: Uuid, partition: int) -> str:
         return f"{self.heads_folder(topic, topic_id)}{partition}/"
 
-    def page(self, topic: str, topic_id: Uuid, partition: int, first: int, last: int) -> str:
+    def page(self, topic: str, topic_id: Uuid, partition: int, first: int, last: int, page_id: Uuid) -> str:
         """*last* is the last offset that the page covers."""
         folder = self.pages_folder(topic, topic_id, partition)
-        return f"{folder}{first:0{OFFSET_DIGITS}d}-{last:0{OFFSET_DIGITS}d}.zst"
+        return f"{folder}{first:0{OFFSET_DIGITS}d}-{last:0{OFFSET_DIGITS}d}-{page_id}.zst"
 
     @property
     def owner_folder(self) -> str:
@@ -280,10 +281,8 @@ def _parse_numbered(series: Series, name: str) -> NumberedKey | None:
 
 def _parse_page(folder: str, raw_partition: str, name: str) -> PageKey | None:
     topic, partition = _parse_topic(folder), _parse_number(raw_partition)
-    first = _parse_digits(name[:OFFSET_DIGITS], OFFSET_DIGITS)
-    last = _parse_digits(name[OFFSET_DIGITS + 1 : -4], OFFSET_DIGITS)
-    if topic is None or partition is None or first is None or last is None:
+    named = _parse_topic(name.removesuffix(".zst"))  # as there: anything, a dash, an id
+    if topic is None or partition is None or named is None or not name.endswith(".zst"):
         return None
-    if name[OFFSET_DIGITS] != "-" or not name.endswith(".zst"):
-        return None
-    return PageKey(*topic, partition, first, last)
+    first, last = (_parse_digits(raw, OFFSET_DIGITS) for raw in named[0].partition("-")[::2])
+    return None if first is None or last is None else PageKey(*topic, partition, first, last, named[1])

@@ -12,10 +12,11 @@ from tierd.remote import archive_id, heads, topics
 from tierd.remote.archive_id import Archive
 from tierd.remote.documents import NewerFormat
 from tierd.remote.errors import ClaimLost, WrongBucket
-from tierd.remote.heads import HEAD, Gap, Head, HeadEntry, StoredHead
+from tierd.remote.heads import HEAD, Gap, Head, StoredHead
 from tierd.remote.keys import Keys
 from tierd.remote.manifest import EpochStart
 from tierd.remote.memory import MemoryStore
+from tierd.remote.pages import HeadEntry
 from tierd.remote.topics import TopicFile
 
 KEYS = Keys("tier/")

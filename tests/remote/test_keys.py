@@ -48,8 +48,8 @@ def test_own_keys(prefix: str, topic: str, topic_id: Uuid, partition: int, first
         assert keys.parse(keys.numbered(series, epoch, epoch)) == NumberedKey(series, epoch, epoch)
     assert keys.parse(keys.topic_file(topic, topic_id)) == TopicFileKey(topic, topic_id)
     assert keys.parse(keys.head(topic, topic_id, partition)) == HeadKey(topic, topic_id, partition)
-    page = keys.page(topic, topic_id, partition, first, last)
-    assert keys.parse(page) == PageKey(topic, topic_id, partition, first, last)
+    page = keys.page(topic, topic_id, partition, first, last, topic_id)
+    assert keys.parse(page) == PageKey(topic, topic_id, partition, first, last, topic_id)
 
 
 def test_ids_may_begin_with_a_dash() -> None:

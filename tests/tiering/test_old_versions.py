@@ -87,7 +87,7 @@ def test_documents_that_only_somebody_else_can_have_deleted_stay() -> None:
         assert not judged(deleted(key)).goes
     gone = Holdings(live=False, deleted=True)
     assert judged(deleted(KEYS.head("t", TOPIC, 0)), gone).goes
-    assert judged(deleted(KEYS.page("t", TOPIC, 0, 0, 99))).goes
+    assert judged(deleted(KEYS.page("t", TOPIC, 0, 0, 99, TOPIC))).goes
 
 
 def test_numbered_files_are_thinned_out_by_tierd() -> None:

@@ -106,7 +106,7 @@ def test_what_is_left_of_a_deleted_topic_goes_manifest_first() -> None:
 def test_heads_and_pages_go_with_their_topic_once_retention_has_let_go_of_it() -> None:
     listed = [
         ObjectInfo(key=key, size=5, etag="e", modified_ms=OLD)
-        for key in (KEYS.head("t", PART.topic_id, 0), KEYS.page("t", PART.topic_id, 0, 0, 9))
+        for key in (KEYS.head("t", PART.topic_id, 0), KEYS.page("t", PART.topic_id, 0, 0, 9, PART.topic_id))
     ]
     assert kinds(listed, Holdings(live=False, deleted=True)) == [Kind.DELETED, Kind.DELETED]
     for known in (Holdings(), Holdings(deleted=True), Holdings(live=False, deleted=True, kept=True), None):

@@ -262,3 +262,20 @@ def test_on_a_real_store(tmp_path: Path, where: str, request: pytest.FixtureRequ
             await bench.close()
 
     asyncio.run(work())
+
+
+def test_a_page_goes_once_its_head_has_another(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tierd.remote.pages.A_PAGE", 2)
+
+    async def work(bench: Bench) -> None:
+        view = await _copied(bench)
+        where = (view.name.topic, view.id.topic_id, 0)
+        named = list(bench.store.list(KEYS.pages_folder(*where)))
+        assert len(named) == len(view.closed) // 2 > 0
+        _put(bench.store, KEYS.page(*where, 0, 9, view.id.topic_id))
+        assert (await _sweep(bench)).gone == 0
+        _day(bench)
+        assert (await _sweep(bench)).gone == 1
+        assert list(bench.store.list(KEYS.pages_folder(*where))) == named
+
+    drive(tmp_path, work)

@@ -93,5 +93,5 @@ def _abort_uploads(bucket: Bucket, row: CatalogSegment) -> None:
 
 
 def delete_head(bucket: Bucket, topic: str, part: PartitionId) -> None:
-    """The last thing of a deleted topic's partition to go."""
+    """The last thing of a deleted topic's partition to go; its pages are left to the sweep."""
     bucket.store.delete([bucket.keys.head(topic, part.topic_id, part.partition)])

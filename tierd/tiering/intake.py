@@ -8,10 +8,10 @@ from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.errors import NotFound
 from tierd.remote.extras import SegmentExtras, from_metadata
-from tierd.remote.heads import HeadEntry
 from tierd.remote.indexes import IndexLayout
 from tierd.remote.keys import Keys, ObjectKind, SegmentName, SegmentObject
 from tierd.remote.manifest import Manifest, parse_manifest
+from tierd.remote.pages import HeadEntry
 from tierd.remote.ranges import ByteRange
 from tierd.remote.store import ObjectInfo, ObjectStore
 from tierd.tiering.lifecycle import CopyState

@@ -60,7 +60,7 @@ class Holdings:
     local: tuple[int, int] | None = None
     """Offsets [start, stop) that the disk has; None: the partition is not on this disk."""
     named: frozenset[Uuid] | None = frozenset()
-    """What the head in the bucket names; None: it cannot be read."""
+    """Segments and pages that the head in the bucket names; None: it cannot be read."""
     kept: bool = False
     """The catalog has the partition: what becomes of its head is retention's."""
     live: bool = True
@@ -113,7 +113,7 @@ def leftovers(
             found.append(_left(Kind.UNEXPLAINED, [info], "no key that tierd or Aiven's plugin makes"))
         elif isinstance(key, HeadKey | PageKey):
             known = holdings.get(PartitionId(key.topic_id, key.partition), NOTHING)
-            found += _of_head(info, known, guard)
+            found += _of_head(info, key, known, guard)
     for name in sorted(stems):
         known = holdings.get(PartitionId(name.topic_id, name.partition), NOTHING)
         found += _of_stem(stems[name], known, guard)
@@ -132,12 +132,14 @@ _GIVEN_UP = "left of a segment whose loss was accepted"
 _ONLY = "it has no manifest, and nothing else is known to have its offsets"
 
 
-def _of_head(info: ObjectInfo, known: Holdings, guard: Guard) -> list[Leftover]:
-    if not known.deleted or known.live or known.kept:
+def _of_head(info: ObjectInfo, key: HeadKey | PageKey, known: Holdings, guard: Guard) -> list[Leftover]:
+    if known.deleted and not known.live and not known.kept:
+        kind, why = Kind.DELETED, "its topic is deleted"
+    elif isinstance(key, PageKey) and known.live and known.named and key.page_id not in known.named:
+        kind, why = Kind.ORPHAN, "a page that its head does not name"
+    else:
         return []
-    if not guard.old(info.modified_ms):
-        return [_left(Kind.YOUNG, [info], "its topic is deleted")]
-    return [_left(Kind.DELETED, [info], "its topic is deleted")]
+    return [_left(kind if guard.old(info.modified_ms) else Kind.YOUNG, [info], why)]
 
 
 def _of_stem(stem: _Stem, known: Holdings, guard: Guard) -> list[Leftover]:

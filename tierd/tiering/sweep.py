@@ -225,7 +225,10 @@ class Sweep:
                 if ask:
                     segments.setdefault(part, set()).add(key.name.segment_id)
             elif isinstance(key, HeadKey | PageKey):
-                topics[PartitionId(key.topic_id, key.partition)] = key.topic
+                part = PartitionId(key.topic_id, key.partition)
+                topics[part] = key.topic
+                if ask and isinstance(key, PageKey):
+                    segments.setdefault(part, set()).add(key.page_id)
         return {
             part: self._holding(part, topic, segments.get(part, set()), views.get(part))
             for part, topic in topics.items()
@@ -257,7 +260,11 @@ class Sweep:
             stored = read_head(bucket.store, bucket.keys, topic, part.topic_id, part.partition)
         except CorruptFile:
             return None
-        return frozenset(entry.segment_id for entry in stored.head.entries) if stored is not None else frozenset()
+        if stored is None:
+            return frozenset()
+        return frozenset(
+            [*(one.segment_id for one in stored.head.entries), *(one.page_id for one in stored.head.pages)]
+        )
 
     @urgent(Urgency.LATER)
     def _delete(self, batch: Sequence[Leftover]) -> list[SweptRow]:

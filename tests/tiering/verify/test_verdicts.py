@@ -7,9 +7,10 @@ import pytest
 
 from kit.remote_log import PART
 from tierd.base.ids import Uuid
-from tierd.remote.heads import Gap, Head, HeadEntry
+from tierd.remote.heads import Gap, Head
 from tierd.remote.keys import Keys, ObjectKind, SegmentName
 from tierd.remote.manifest import EpochStart
+from tierd.remote.pages import HeadEntry
 from tierd.remote.store import ObjectInfo
 from tierd.tiering.choice import RunStart
 from tierd.tiering.intake import named_row

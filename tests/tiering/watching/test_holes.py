@@ -5,8 +5,9 @@ from dataclasses import replace
 import pytest
 
 from tierd.base.ids import Uuid
-from tierd.remote.heads import Gap, Head, HeadEntry
+from tierd.remote.heads import Gap, Head
 from tierd.remote.manifest import EpochStart
+from tierd.remote.pages import HeadEntry
 from tierd.tiering.watching.holes import is_dead, lacking, reaching_back, with_entries, with_gaps
 
 ID = Uuid(b"i" * 16)

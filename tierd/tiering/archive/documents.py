@@ -18,7 +18,7 @@ T = TypeVar("T")
 class Documents(Generic[T]):
     """Objects of one kind by key. *read* may raise NotFound, and CorruptFile: then the object counts as not there."""
 
-    read: Callable[[str], T]
+    read: Callable[[str], T | None]
     _known: dict[str, tuple[str, T | None]] = field(default_factory=dict)
     """With the ETag that it had when it was read."""
 
@@ -31,6 +31,10 @@ class Documents(Generic[T]):
             now[info.key] = before if before is not None and same else (info.etag, self._one(info.key))
         self._known = now
         return {key: value for key, (_, value) in now.items() if value is not None}
+
+    def last(self, key: str) -> T | None:
+        """What the object said when it was read last."""
+        return self._known.get(key, ("", None))[1]
 
     def etag(self, key: str) -> str | None:
         """Of the object as it was read last."""

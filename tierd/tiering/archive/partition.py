@@ -9,10 +9,11 @@ from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.spans import Awaited, Span, runs, uncovered
 from tierd.remote.errors import KeyMissing, NotFound
-from tierd.remote.heads import Head, HeadEntry
+from tierd.remote.heads import Head
 from tierd.remote.keys import ObjectKind, SegmentName
 from tierd.remote.manifest import EpochStart, parse_manifest
 from tierd.remote.open import Bucket
+from tierd.remote.pages import HeadEntry
 from tierd.remote.view import ArchivedPartition, RemotePartition
 from tierd.storage.epochs import parse_epochs
 from tierd.storage.snapshot import parse_snapshot

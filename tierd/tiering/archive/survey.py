@@ -15,7 +15,7 @@ from tierd.base.ids import PartitionId, Uuid
 from tierd.base.spans import Span
 from tierd.config.topic import MAX_PARTITIONS
 from tierd.remote.archive_id import check_archive, read_archive
-from tierd.remote.heads import HEAD, Head
+from tierd.remote.heads import Head, load_head
 from tierd.remote.keys import HeadKey, OwnerKey, TopicFileKey
 from tierd.remote.open import Bucket
 from tierd.remote.owner import CLAIM, OwnerClaim
@@ -79,7 +79,7 @@ class Survey:
         store = self.bucket.store
         self._claims = Documents(lambda key: CLAIM.get(store, key)[0])
         self._files = Documents(lambda key: TOPIC.get(store, key)[0])
-        self._heads = Documents(lambda key: HEAD.get(store, key)[0])
+        self._heads = Documents(lambda key: load_head(store, self.bucket.keys, key, before=self._heads.last(key))[0])
 
     def changes(self) -> Changes:
         """Since they were asked for the last time. Not while a look goes on."""

@@ -6,9 +6,10 @@ from itertools import pairwise
 
 from tierd.base.ids import PartitionId
 from tierd.remote.extras import SegmentExtras
-from tierd.remote.heads import Gap, Head, HeadEntry
+from tierd.remote.heads import Gap, Head
 from tierd.remote.keys import ObjectKind, SegmentName
 from tierd.remote.manifest import Manifest
+from tierd.remote.pages import HeadEntry
 from tierd.remote.store import ObjectInfo
 from tierd.tiering.choice import Lineage, RunStart, choose
 from tierd.tiering.rows import CatalogSegment

@@ -8,11 +8,12 @@ from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.archive_id import Archive, read_archive
 from tierd.remote.errors import NotFound
 from tierd.remote.extras import SegmentExtras, from_metadata
-from tierd.remote.heads import HeadEntry, list_heads, read_head
+from tierd.remote.heads import list_heads, read_head
 from tierd.remote.keys import Keys, ObjectKind, SegmentName, SegmentObject
 from tierd.remote.manifest import Manifest, parse_manifest
 from tierd.remote.open import Bucket
 from tierd.remote.owner import OwnerClaim, claimed_epochs, read_claim
+from tierd.remote.pages import HeadEntry
 from tierd.remote.store import ObjectInfo
 from tierd.remote.topics import list_topic_keys, read_topic
 from tierd.tiering.choice import RunStart

@@ -17,7 +17,8 @@ from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.spans import Span
 from tierd.config.topic import MIB
 from tierd.remote.errors import ClaimLost
-from tierd.remote.heads import Gap, Head, HeadEntry, read_head, update_head
+from tierd.remote.heads import Gap, Head, read_head, update_head
+from tierd.remote.pages import HeadEntry
 from tierd.storage.view import SegmentView
 from tierd.tiering.catalog import Catalog
 from tierd.tiering.copier import Copier, CopierParts, Ownership

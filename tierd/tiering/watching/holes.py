@@ -7,8 +7,9 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from tierd.base.spans import Span, runs, uncovered
-from tierd.remote.heads import Gap, Head, HeadEntry
+from tierd.remote.heads import Gap, Head
 from tierd.remote.manifest import EpochStart
+from tierd.remote.pages import HeadEntry
 from tierd.tiering.divergence import epoch_at
 from tierd.tiering.dropped import still_missing
 from tierd.tiering.publish import joined

@@ -1,0 +1,91 @@
+"""A head of very many segments: a change writes little, and readers get all of it."""
+
+from collections.abc import Iterable
+
+import pytest
+
+from kit.clock import FakeClock
+from tierd.base.errors import CorruptFile, RemoteUnavailable
+from tierd.base.ids import Uuid
+from tierd.remote.documents import OnRotten
+from tierd.remote.heads import Head, load_head, update_head
+from tierd.remote.keys import Keys
+from tierd.remote.memory import MemoryStore
+from tierd.remote.pages import HeadEntry
+
+ID, KEYS = Uuid(b"i" * 16), Keys("p/")
+KEY = KEYS.head("t", ID, 0)
+
+
+def write(store: MemoryStore, bases: Iterable[int], on_rotten: OnRotten | None = None) -> Head:
+    entries = tuple(HeadEntry(base=n, next_base=n + 1, segment_id=ID, size_bytes=1, index_sizes=()) for n in bases)
+    head = Head(topic="t", topic_id=ID, partition=0, epoch=1, incarnation=ID, updated_ms=0, entries=entries)
+    return update_head(store, KEYS, lambda _: head, topic="t", topic_id=ID, partition=0, on_rotten=on_rotten).head
+
+
+def pages(store: MemoryStore) -> list[str]:
+    return [info.key for info in store.list(KEYS.pages_folder("t", ID, 0))]
+
+
+def bases(store: MemoryStore, before: Head | None = None) -> list[int]:
+    head, _ = load_head(store, KEYS, KEY, before=before)
+    assert head is not None
+    return [entry.base for entry in head.entries]
+
+
+@pytest.fixture
+def store() -> MemoryStore:
+    made = MemoryStore(FakeClock())
+    write(made, range(100, 2_110))
+    return made
+
+
+@pytest.mark.parametrize(
+    ("now", "written"),
+    [
+        (range(100, 2_111), 0),
+        (range(100, 3_100), 1),
+        (range(150, 2_110), 1),
+        (range(2_110), 2),
+        (range(100, 1_500), 1),
+        (range(0), 0),
+    ],
+    ids=["a segment more", "a page more", "retention", "earlier ones", "taken back", "all gone"],
+)
+def test_only_the_pages_that_change_are_written_and_read(store: MemoryStore, now: range, written: int) -> None:
+    before, _ = load_head(store, KEYS, KEY)
+    write(store, now)
+    assert len(pages(store)) == 2 + written
+    assert len(store.get(KEY)) < 5_000
+    assert bases(store) == list(now)
+    asked: list[str] = []
+    store.before = lambda _, key: asked.append(key)
+    assert bases(store, before) == list(now)
+    assert len(set(asked) - {KEY}) == written
+
+
+@pytest.mark.parametrize("suffix", [".zst", ".json"])
+def test_a_write_that_is_cut_off_leaves_the_head_as_it_was(store: MemoryStore, suffix: str) -> None:
+    def fail(operation: str, key: str) -> None:
+        if operation == "put" and key.endswith(suffix):
+            raise RemoteUnavailable("away")
+
+    store.before = fail
+    with pytest.raises(RemoteUnavailable):
+        write(store, range(150, 2_110))
+    assert bases(store) == list(range(100, 2_110))
+
+
+@pytest.mark.parametrize("left", [None, slice(0), slice(200), slice(1, None)])
+def test_a_head_whose_page_is_lost_or_damaged_is_written_anew(store: MemoryStore, left: slice | None) -> None:
+    key = pages(store)[0]
+    if left is None:
+        store.delete([key])
+    else:
+        store.keep(key, store.get(key)[left], None)
+    with pytest.raises(CorruptFile, match=r"\.zst"):
+        bases(store)
+    told: list[str] = []
+    write(store, range(100, 2_110), lambda _, why: told.append(why))
+    assert len(told) == 1
+    assert bases(store) == list(range(100, 2_110))

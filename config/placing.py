@@ -32,7 +32,7 @@ def _place_own(draft: Draft, *, need_data: bool) -> None:
 
 def _place_beside(draft: Draft, data: object) -> None:
     """The state: `<realpath of data>.tierd` where that is one place beside the data; else it must be said."""
-    draft.daemon["state"] = Path("/")
+    draft.daemon["state"] = Path("/nowhere/state")
     if not isinstance(data, list) or len(data) != 1:
         draft.wrong("state", None, "several data directories: say --state DIR")
     elif not isinstance(data[0], Path):
@@ -76,7 +76,7 @@ def _place_watch(draft: Draft) -> None:
     if not said.get("watch.pin.dir") and isinstance(log_dirs, list):
         said["watch.pin.dir"] = [Path(f"{os.path.realpath(one)}.tierd-pins") for one in log_dirs if one]
     if "state" not in said and log_dirs:
-        _place_beside(draft, log_dirs)
+        _place_beside(draft, log_dirs[:1] if isinstance(log_dirs, list) else log_dirs)
     said.setdefault("state", Path("/nowhere/state"))
     _only_read(draft)
 

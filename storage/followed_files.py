@@ -34,9 +34,15 @@ def segments_in(directories: Iterable[Path], topic_id: Uuid, start: int, context
     for directory in directories:
         if topic_id_of(directory) not in (None, topic_id):
             continue
+        stop = min(found, default="~")  # where an earlier directory has the log, a later one may have it cut otherwise
         for name in _names(directory):
-            if len(name) == _NAME_LENGTH and name.endswith(Suffix.LOG) and name >= first and name[:20].isdecimal():
-                found.setdefault(name, directory)
+            if (
+                len(name) == _NAME_LENGTH
+                and name.endswith(Suffix.LOG)
+                and first <= name < stop
+                and name[:20].isdecimal()
+            ):
+                found[name] = directory
     segments = [Segment(found[name], int(name[:20]), context.fds) for name in sorted(found)]
     for segment in segments:
         look_for_aborts(segment)

@@ -117,7 +117,6 @@ def test_passwords_of_the_client(tmp_path: Path) -> None:
         ({"state": "a/tierd"}, "must not lie in Kafka's log directory"),
         ({"state": "s", "remote": "file:a/bucket"}, "must not lie in Kafka's log directory"),
         ({"state": "s", "node_id": 8}, "is node 7"),
-        ({}, "several data directories"),
         ({"state": "s", "sets": ("watch.pin.dir=pins",)}, "there are 2 log directories"),
         ({"state": "s", "kafka_config": "nowhere"}, "cannot be read"),
     ],

@@ -10,8 +10,10 @@ import pytest
 from broker.client import Client
 from kit.archived import Serving, aiven_bucket, fetched, local, read_on, serving
 from kit.bucket import in_folder, in_weed
+from kit.daemon import running
 from kit.golden import golden
 from kit.made_bucket import MadePartition, bucket_of
+from kit.restoring import Restoring
 from kit.tiers import until
 from kit.weed import Weed
 from tierd.base.errors import StartRefused
@@ -59,15 +61,35 @@ def test_new_segments_reach_who_waits_for_them(tmp_path: Path) -> None:
         assert other.fetch("plain", 0).error_code == ErrorCode.OFFSET_OUT_OF_RANGE
 
 
-def test_a_transaction_whose_abort_was_not_copied_is_not_shown_as_committed(tmp_path: Path) -> None:
+def with_an_abort_at_2(tmp_path: Path, *ranges: tuple[int, int]) -> MadePartition:
     made = MadePartition("orders")
     made.data(1_000)
     made.data(1_001, producer=(7, 0))
     made.marker(1_002, (7, 0), abort=True)
-    copied, folder = bucket_of([(made, [(0, 2)])]), in_folder(tmp_path / "bucket").bucket.store
+    made.data(1_003)
+    copied, folder = bucket_of([(made, list(ranges))]), in_folder(tmp_path / "bucket").bucket.store
     for info in copied.store.list(copied.keys.prefix):
         raw = copied.store.get(info.key)
         folder.put(info.key.removeprefix(copied.keys.prefix), raw, crc32c=crc.crc32c(raw))
+    return made
+
+
+def test_a_transaction_whose_end_is_lost_is_aborted_also_when_it_is_restored(tmp_path: Path) -> None:
+    with_an_abort_at_2(tmp_path, (0, 2), (3, 4))
+    with serving(tmp_path / "bucket", tmp_path / "state") as archive, Client(archive.address) as client:
+        got = fetched(client, "orders", 0, isolation_level=1)
+        assert [(one.producer_id, one.first_offset) for one in got.aborted_transactions] == [(7, 1)]
+        assert not fetched(client, "orders", 3, isolation_level=1).aborted_transactions
+    restoring = Restoring(in_folder(tmp_path / "bucket").bucket, tmp_path)
+    restoring()
+    with running(restoring.to) as own:
+        host, _, port = own.address.rpartition(":")
+        with Client((host, int(port))) as client:
+            assert fetched(client, "orders", 0, isolation_level=1).aborted_transactions == got.aborted_transactions
+
+
+def test_a_transaction_whose_abort_was_not_copied_is_not_shown_as_committed(tmp_path: Path) -> None:
+    made = with_an_abort_at_2(tmp_path, (0, 2))
     with serving(tmp_path / "bucket", tmp_path / "state") as archive, Client(archive.address) as client:
         got = fetched(client, "orders", 0, isolation_level=1)
         assert (bytes(got.records), got.last_stable_offset, got.high_watermark) == (made.log(0, 1), 1, 2)

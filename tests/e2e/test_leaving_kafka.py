@@ -20,11 +20,15 @@ def test_one_tierd_goes_on_with_the_topics(tmp_path: Path) -> None:
     bucket = f"file:{tmp_path / 'beside' / 'bucket'}"
     sent = list(traffic.stream(TOPIC, 0, COUNT, 1000))
     with kafka_running(tmp_path / "kafka", {"log.segment.bytes": str(1024 * 1024)}) as kafka:
-        traffic.produce_confluent(kafka.address, TOPIC, sent)
+        traffic.produce_confluent(kafka.address, TOPIC, sent[: COUNT // 2])
         with watching(kafka, tmp_path / "beside") as watcher:
             watcher.verb("copy", "--wait")
-            end = watcher.partition(TOPIC)["copied_to"]
-            assert end > 1_000
+            assert watcher.stop() == 0
+            traffic.produce_confluent(kafka.address, TOPIC, sent[COUNT // 2 :])
+            kafka.stop()
+            end = max(int(path.stem) for path in (kafka.data / f"{TOPIC}-0").glob("*.log"))
+            assert end > COUNT // 2
+            watcher.start().verb("copy", "--wait")  # by what Kafka's own files say
             assert watcher.stop() == 0
     with pytest.raises(DidNotStart, match="--recover"):
         running(tmp_path / "own", bucket).__enter__()

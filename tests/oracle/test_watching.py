@@ -233,6 +233,25 @@ def test_what_the_limit_of_pins_gives_up_is_a_gap_on_record(tmp_path: Path, clus
     asyncio.run(run())
 
 
+def test_what_all_have_missed_shows_at_once_and_is_accepted_anywhere(tmp_path: Path, cluster: Cluster) -> None:
+    part = PartitionId(cluster.create("quiet", **SMALL), 0)
+    cluster.lead("quiet", 0, 1)
+
+    async def run() -> None:
+        async with neighbours(tmp_path, cluster, "quiet") as found:
+            fill(cluster, "quiet", 0, 60)
+            await archive(found)
+            cluster.alter("quiet", retention_ms=1)
+            forget(cluster, "quiet", 60)
+            await again_until(lambda: rounds(found), lambda: found[2].survey.heads[part].copied_to == 60)
+            (gap,) = await found[2].tierer.gaps.known()
+            assert (gap.start, gap.stop, gap.accepted) == (len(found[2].records(part)), 60, False)
+            accepted = await found[2].tierer.gaps.accept("quiet", 0, None, None, who="me", why="gone", dry=False)
+            assert await found[1].tierer.gaps.known() == accepted
+
+    asyncio.run(run())
+
+
 @pytest.mark.full
 def test_what_an_unclean_election_drops_leaves_the_archive(tmp_path: Path, cluster: Cluster) -> None:
     part = PartitionId(cluster.create("unclean", min_insync_replicas=1, **SMALL), 0)

@@ -114,6 +114,8 @@ def lost_offsets(start: int, stop: int) -> str:
 
 
 def _lost_in_bucket(start: int, stop: int, partition: Partition) -> str:
+    if partition.log.may_lag:
+        return f"offsets {start} to {stop - 1} are not in the bucket: readers wait there, until `tierd gaps accept`"
     if partition.archived:
         return f"{lost_offsets(start, stop)} in the bucket: readers go on behind them"
     on_disk = start >= partition.log.local_start

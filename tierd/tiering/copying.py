@@ -312,6 +312,12 @@ class Copying:
         if retired:
             self._state.losses.mended(part, retired)
 
+    def count(self, size_bytes: int) -> None:
+        """A segment that went to the bucket in another way. Any thread."""
+        with self._counting:
+            self.totals.segments += 1
+            self.totals.bytes += size_bytes
+
     def _sent(self, length: int) -> None:
         """Called by upload threads."""
         with self._counting:

@@ -102,8 +102,8 @@ class Gaps:
                     raise
                 away = True
             accepted = joined(accepted or self._publisher.known_gaps(row.part), of(row.part))
-            rows += [_accepted_row(row, gap) for gap in accepted]
-            rows += [_open_row(row, one) for one in still_open(self._missing(row), accepted)]
+            rows += [accepted_row(row.topic, row.part.partition, gap) for gap in accepted]
+            rows += [open_row(row.topic, row.part.partition, one) for one in still_open(self._missing(row), accepted)]
         return tuple(rows)
 
     async def accept(
@@ -123,7 +123,7 @@ class Gaps:
         gaps = tuple(Gap(start=one.start, stop=one.stop, reason=why, who=who, accepted_ms=now_ms) for one in found)
         if not dry:
             await self._keep(row, gaps)
-        return tuple(_accepted_row(row, gap) for gap in gaps)
+        return tuple(accepted_row(row.topic, row.part.partition, gap) for gap in gaps)
 
     async def _keep(self, row: CatalogPartition, gaps: Sequence[Gap]) -> None:
         """Once the head has them, `settle` follows, after a kill with the next start's head."""
@@ -198,10 +198,10 @@ def _is_in(loss: Loss, gaps: Iterable[Gap]) -> bool:
     return any(gap.start <= loss.base and loss.next_base <= gap.stop for gap in gaps)
 
 
-def _accepted_row(row: CatalogPartition, gap: Gap) -> GapRow:
+def accepted_row(topic: str, partition: int, gap: Gap) -> GapRow:
     return GapRow(
-        topic=row.topic,
-        partition=row.part.partition,
+        topic=topic,
+        partition=partition,
         start=gap.start,
         stop=gap.stop,
         accepted=True,
@@ -211,7 +211,5 @@ def _accepted_row(row: CatalogPartition, gap: Gap) -> GapRow:
     )
 
 
-def _open_row(row: CatalogPartition, one: Missing) -> GapRow:
-    return GapRow(
-        topic=row.topic, partition=row.part.partition, start=one.start, stop=one.stop, accepted=False, why=one.why
-    )
+def open_row(topic: str, partition: int, one: Missing) -> GapRow:
+    return GapRow(topic=topic, partition=partition, start=one.start, stop=one.stop, accepted=False, why=one.why)

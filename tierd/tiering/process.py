@@ -265,7 +265,7 @@ class Process:
     async def _status(self, message: m.GetStatus) -> m.Message:
         return m.StatusFound(message.call, tuple(await self._open_tierer().status()))
 
-    async def _run(self, message: m.Run) -> m.Message:
+    async def _run(self, message: m.Run) -> m.Ran:
         def report(progress: VerbProgress) -> None:
             self._send(m.Progress(message.call, progress))
 

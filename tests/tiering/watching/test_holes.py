@@ -8,7 +8,7 @@ from tierd.base.ids import Uuid
 from tierd.remote.heads import Gap, Head
 from tierd.remote.manifest import EpochStart
 from tierd.remote.pages import HeadEntry
-from tierd.tiering.watching.holes import is_dead, lacking, reaching_back, with_entries, with_gaps
+from tierd.tiering.watching.holes import is_dead, lacking, outdated_from, reaching_back, with_entries, with_gaps
 
 ID = Uuid(b"i" * 16)
 
@@ -49,3 +49,10 @@ def test_a_gap_is_only_what_nobody_had() -> None:
 @pytest.mark.parametrize(("offset", "epoch", "dead"), [(5, 0, False), (19, 1, False), (20, 1, True), (30, 4, False)])
 def test_records_of_another_history(offset: int, epoch: int, dead: bool) -> None:
     assert is_dead([EpochStart(1, 10), EpochStart(3, 20)], offset, epoch) is dead
+
+
+def test_what_an_election_since_has_dropped_is_no_reason_to_let_go_of_a_pin() -> None:
+    head = replace(HEAD, entries=tuple(replace(one, epochs=(EpochStart(3, one.base),)) for one in HEAD.entries))
+    assert outdated_from(head, [EpochStart(3, 0), EpochStart(4, 45)]) == 40
+    assert outdated_from(head, [EpochStart(3, 0), EpochStart(4, 50)]) is None
+    assert outdated_from(head, [EpochStart(2, 0)]) is None  # it is the replica that is out of date

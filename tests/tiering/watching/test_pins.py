@@ -158,12 +158,12 @@ def test_a_history_that_was_cut_off_gives_way_to_the_new_one(watched: Watched) -
 
 def test_compaction_takes_nothing_from_what_is_pinned(watched: Watched) -> None:
     pins, replica = watched.pins(), watched.look()
-    pins.pin(replica, holes=True)
+    pins.pin(replica, stable_to=replica.bases[-1])
     before = contents(replica.directory, *replica.bases[:-1])
     shutil.copy2(replica.directory / log_file(replica.bases[1]), watched.root / "clean")
     os.replace(watched.root / "clean", replica.directory / log_file(replica.bases[0]))
     watched.delete(replica.bases[1])
-    pins.pin(watched.look(), holes=True)
+    pins.pin(watched.look())
     stock = stock_of(pins)
     assert contents(stock.directory, *replica.bases[:-1]) == before
 
@@ -225,3 +225,28 @@ def test_the_empty_segment_with_which_a_new_replica_began_stands_for_no_offsets(
     pins = watched.pins()
     pins.pin(watched.look())
     assert bases_of(pins) == list(bases[2:-1])
+
+
+def test_stable_pins_stay_where_a_move_has_made_one_active_segment_of_them(watched: Watched) -> None:
+    pins, replica, other = watched.pins(), watched.look(), watched.root / "other"
+    pins.places = {**pins.places, other: watched.root / "other.tierd-pins"}
+    pins.pin(replica, stable_to=replica.bases[-1])
+    before = stock_of(pins).closed
+    moved = shutil.copytree(watched.directory, other / watched.directory.name)
+    pins.pin(replace(replica, directory=moved, bases=replica.bases[:1]))
+    assert stock_of(pins).stable.closed == before
+
+
+def test_a_segment_that_was_once_compacted_reaches_to_the_next_one(watched: Watched) -> None:
+    bases = watched.look().bases
+    watched.delete(bases[1])
+    watched.pins().pin(watched.look(), stable_to=bases[-1])
+    assert stock_of(watched.pins()).stable.spans[0] == (bases[0], bases[2])
+
+
+def test_stable_pins_go_when_an_election_has_dropped_their_records(watched: Watched) -> None:
+    pins, replica = watched.pins(), watched.look()
+    pins.pin(replica, stable_to=replica.bases[-1])
+    (watched.directory / "leader-epoch-checkpoint").write_text(f"0\n1\n99 {replica.bases[2]}\n")
+    pins.pin(replace(replica, bases=replica.bases[:3]))
+    assert bases_of(pins) == list(replica.bases[:2])

@@ -44,6 +44,7 @@ class Taken:
     settled: tuple[tuple[int, int], ...] = ()
     """Offsets [start, stop) that whoever writes next will leave as they are: below log start, or in whole segments that
     the head names. Ascending."""
+    head: Head | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,6 +79,7 @@ class PartitionLook:
             gone,
             rearranged,
             () if head is None else _settled(counting, head),
+            head,
         )
 
     def _awaited(self, lost: Sequence[Span], counting: Sequence[CatalogSegment], head: Head) -> Iterator[Awaited]:

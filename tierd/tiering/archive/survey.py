@@ -118,10 +118,15 @@ class Survey:
         self._drop({row.part for row in self.catalog.partitions()} - set(taken))
         return _named(topics, taken)
 
-    def settled(self, part: PartitionId) -> tuple[Span, ...]:
-        """The offsets that are in the bucket for good (`Taken.settled`). Any thread."""
+    def settled(self, part: PartitionId) -> tuple[Head | None, tuple[Span, ...]]:
+        """Its head, and the offsets that are in the bucket for good by that one (`Taken.settled`). Any thread."""
         taken = self._taken.get(part)
-        return () if taken is None else taken[1].settled
+        return (None, ()) if taken is None else (taken[1].head, taken[1].settled)
+
+    def has_passed(self, part: PartitionId, start: int, stop: int) -> bool:
+        """Whether copies have gone on behind offsets [start, stop). Any thread."""
+        taken = self._taken.get(part)
+        return taken is not None and stop <= taken[1].shown.log_end
 
     @property
     def has_owner(self) -> bool:

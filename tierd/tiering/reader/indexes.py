@@ -19,6 +19,7 @@ from crc32c import crc32c
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
 from tierd.remote.ranges import ByteRange
+from tierd.storage.aborted import torn_at
 from tierd.storage.sparse import OffsetEntries, TimeEntries
 from tierd.storage.txnindex import AbortedEntry, parse_txn_index
 from tierd.tiering.reader.cache import CacheFile, DiskCache
@@ -36,6 +37,7 @@ class Part(StrEnum):
     OFFSET = "offset"
     TIMESTAMP = "timestamp"
     TRANSACTION = "transaction"
+    PRODUCERS = "producers"
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,6 +103,12 @@ class RemoteIndexes:
         entries: list[AbortedEntry] = await self._load(segment, Part.TRANSACTION, part)
         return entries
 
+    async def torn(self, segment: RemoteSegment) -> list[AbortedEntry]:
+        """Of the last segment before lost offsets: see `torn_at`."""
+        part = segment.layout.producer_snapshot
+        entries: list[AbortedEntry] = await self._load(segment, Part.PRODUCERS, part) if part.length else []
+        return entries
+
     def forget(self, segment_id: Uuid) -> None:
         for part in Part:
             loaded = self._loaded.pop((segment_id, part), None)
@@ -147,14 +155,14 @@ class RemoteIndexes:
             if found is not None:
                 return found
         try:
-            if segment.indexes_bytes <= self._whole_bytes:
+            if segment.indexes_bytes <= self._whole_bytes and part is not Part.PRODUCERS:
                 files, loaded = await loop.run_in_executor(self._threads, self._fetch_whole, segment, where, parse)
             else:
                 files, loaded = await loop.run_in_executor(self._threads, self._fetch_part, segment, part, where, parse)
         except SegmentGone:
             raise
         except CorruptFile as error:
-            if segment.key_id is None or part is Part.TRANSACTION:
+            if segment.key_id is None or part in (Part.TRANSACTION, Part.PRODUCERS):
                 raise
             log.warning("remote index does not decrypt, done without", extra={"object": error.where})
             return parse(b"")
@@ -229,8 +237,8 @@ def _parser(segment: RemoteSegment, part: Part) -> Callable[[bytes], _Loaded]:
     where = segment.indexes_key
 
     def parse(raw: bytes) -> _Loaded:
-        if part is Part.TRANSACTION:
-            aborted: list[AbortedEntry] = parse_txn_index(raw, where)
+        if part in (Part.TRANSACTION, Part.PRODUCERS):
+            aborted = torn_at(raw, segment.next_base, where) if part is Part.PRODUCERS else parse_txn_index(raw, where)
             return _Loaded(aborted, _OBJECT_OVERHEAD_BYTES + 150 * len(aborted))
         try:
             return _sparse(raw)

@@ -97,7 +97,7 @@ class RemoteReader:
             stretch_bytes=options.stretch_bytes,
         )
         self._times = TimeLookups(source, self._pool, self._indexes, self._cache, self._threads, options.first_bytes)
-        self._txn_segments = TxnSegments(source)
+        self._txn_segments = TxnSegments(source, passes)
         self._streams = Streams(options.streams)
         self._indexes_ahead: dict[Uuid, asyncio.Task[None]] = {}
         self._restore()
@@ -299,7 +299,7 @@ class RemoteReader:
             segment = self._next_data(segment)
 
     async def _aborted(self, first: RemoteSegment, start: int, stop: int) -> tuple[AbortedTxn, ...]:
-        return await collect(first, start, stop, self._txn_segments, self._source, self._indexes.aborted)
+        return await collect(first, start, stop, self._txn_segments, self._source, self._indexes)
 
     def _release(self, files: list[CacheFile]) -> None:
         for file in files:

@@ -7,9 +7,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from uuid import UUID
 
-from tierd.base.disk import Disk
+from tierd.base.disk import Disk, publish
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.remote.heads import Gap
+from tierd.storage.aborted import torn_at
 from tierd.storage.compaction.unfinished import end_of
 from tierd.storage.epochs import EpochEntry
 from tierd.storage.lineage import Lineage
@@ -26,6 +27,7 @@ from tierd.storage.names import (
     partition_directory,
     segment_file,
 )
+from tierd.storage.txnindex import encode_txn_index, parse_txn_index
 from tierd.tiering.gaps import holes
 from tierd.tiering.restore.plan import PartitionPlan
 
@@ -87,6 +89,9 @@ class Folder:
             for suffix in (Suffix.INDEX, Suffix.TIME_INDEX, Suffix.LOG):
                 disk.write_new(self.path / segment_file(self.plan.log_end, suffix), b"")
         self._tidy(disk, frozenset(bases), frozenset(ends))
+        for base, stop, following in zip(bases, ends, bases[1:], strict=False):
+            if stop < following:
+                self._abort_torn(disk, base, stop, following)
         lineage = Lineage(self.path, disk, [EpochEntry(one.epoch, one.start) for one in self.plan.epochs])
         lineage.cut_start(max(self.plan.log_start, bases[0]))
         lineage.save()
@@ -95,6 +100,17 @@ class Folder:
         disk.fsync_dir(self.path)
         disk.replace(self.path, self.final)
         disk.fsync_dir(self.root)
+
+    def _abort_torn(self, disk: Disk, base: int, stop: int, following: int) -> None:
+        """Offsets [stop, following) are lost behind the segment at *base*: its transaction index gets `torn_at`."""
+        snapshot, index = (
+            self.path / segment_file(stop, Suffix.SNAPSHOT),
+            self.path / segment_file(base, Suffix.TXN_INDEX),
+        )
+        torn = torn_at(snapshot.read_bytes(), stop, str(snapshot))[: following - stop] if snapshot.exists() else []
+        if torn:
+            own = parse_txn_index(index.read_bytes(), str(index)) if index.exists() else []
+            publish(disk, index, encode_txn_index([*(one for one in own if one.marker_offset < stop), *torn]))
 
     def _tidy(self, disk: Disk, bases: Set[int], ends: Set[int]) -> None:
         """An earlier run may have had other segments to make, and one that was cut off leaves temporary files."""

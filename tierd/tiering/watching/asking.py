@@ -42,7 +42,6 @@ class Asking:
             self.silence = f"what this broker leads is as it was last: {error}"
             if (times := self._failing.failed("cluster")) is not None:
                 log.warning("%s", self.silence, extra={"times": times})
-            await self._read_ends()
             return
         self.silence = None
         self._failing.well("cluster")
@@ -65,12 +64,14 @@ class Asking:
 
         return await self.aside(ask)
 
-    async def _read_ends(self) -> None:
-        """Nobody answers: of what this broker led, its own files say how far it may be copied."""
-        last = self.book.known
-        led = [one for one in self.known.replicas.values() if one.id in last and self.known.leads(one)]
-        found = await self.aside(lambda: offline_ends(led))
-        self.book.learn({part: ends for part, ends in found.items() if ends.leader_epoch == last[part].leader_epoch})
+    async def read_ends(self, parts: Iterable[PartitionId]) -> None:
+        """Of those for which no leader answers, the broker's own files say how far they may be copied."""
+        known = self.known
+        replicas = [
+            one for one in map(known.replicas.get, parts) if one and (self.silence or known.is_leaderless(one.id))
+        ]
+        if replicas:
+            self.book.learn(await self.aside(lambda: offline_ends(replicas)))
 
     async def aside(self, work: Callable[[], Result]) -> Result:
         return await asyncio.get_running_loop().run_in_executor(self.threads, work)

@@ -15,16 +15,15 @@ from tierd.storage.timeindex import TimeIndex
 from tierd.storage.view import SegmentView
 
 
-def look_at(directory: Path, base: int, next_base: int | None, *, holes: bool = False) -> SegmentView:
+def look_at(directory: Path, base: int, next_base: int | None) -> SegmentView:
     """The segment at *base*. *next_base* is where the next one seems to begin, None when nobody knows.
 
     A directory is not listed at one moment: a file that retention renames meanwhile may be missed, and the one before
-    it would then seem to hold its offsets, too. So the batches say where a segment ends. Only with *holes* (compaction
-    has taken the last records) it is *next_base*. Raises OSError.
+    it would then seem to hold its offsets, too. So the batches say where a segment ends. Raises OSError.
     """
     path = directory / names.log_file(base)
     facts = os.stat(path)
-    last = None if holes and next_base is not None else _last_batch(directory, base, facts.st_size)
+    last = _last_batch(directory, base, facts.st_size)
     return SegmentView(
         base=base,
         next_base=next_base or base if last is None else last.next_offset,
@@ -34,10 +33,10 @@ def look_at(directory: Path, base: int, next_base: int | None, *, holes: bool = 
     )
 
 
-def last_epoch(directory: Path, segment: SegmentView) -> int | None:
-    """The leader epoch of its last batch; None as `_last_batch`. Raises OSError."""
+def last_record(directory: Path, segment: SegmentView) -> tuple[int, int] | None:
+    """Its offset and leader epoch; None as `_last_batch`. Raises OSError."""
     last = _last_batch(directory, segment.base, segment.size_bytes)
-    return None if last is None else last.leader_epoch
+    return None if last is None else (last.last_offset, last.leader_epoch)
 
 
 def _last_batch(directory: Path, base: int, size_bytes: int) -> BatchHeader | None:

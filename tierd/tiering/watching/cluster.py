@@ -4,7 +4,7 @@ The ends come from the leaders themselves, with the epoch in which each one lead
 longer refuses to answer; until then it gives its old epoch.
 """
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from confluent_kafka import IsolationLevel, KafkaError, KafkaException, TopicCollection
@@ -21,6 +21,8 @@ TIMEOUT_S: Final = 10.0
 """Longest wait for one answer."""
 DETAILS_MS: Final = 5 * 60_000
 """How long ids and settings of topics are believed: half a millisecond each."""
+_PIN_MS: Final = 5_000
+"""A segment that is closed and deleted in one go is pinned within this time on a busy machine."""
 _OWN: Final = {"client.id": "tierd", "log_level": "0"}
 
 
@@ -32,6 +34,7 @@ class _Details(NamedTuple):
     asked_ms: int
     id: Uuid
     compacted: bool
+    delete_delay_ms: int
 
 
 class Cluster:
@@ -43,6 +46,7 @@ class Cluster:
         self._clock = clock
         self._timeout_s = timeout_s
         self._complaint = ""
+        self._denied: list[str] = []
         self._details: dict[str, _Details] = {}
         settings: dict[str, Any] = {**_OWN, **properties, "error_cb": self._complained}
         try:
@@ -63,7 +67,7 @@ class Cluster:
         try:
             named = self._client.list_topics(timeout=self._timeout_s).topics
             there = {name: named[name] for name in on_disk if name in named and named[name].error is None}
-            self._ask_details([name for name in there if self._must_ask(name, on_disk[name])])
+            self._denied = self._ask_details([name for name in there if self._must_ask(name, on_disk[name])])
         except KafkaException as error:
             self._client.poll(0)  # what its connections had to say
             reason = self._complaint or _text(error)
@@ -78,9 +82,11 @@ class Cluster:
         known = self._details.get(name)
         return known is None or known.id != on_disk or self._clock.monotonic_ms() - known.asked_ms >= DETAILS_MS
 
-    def _ask_details(self, names: Sequence[str]) -> None:
+    def _ask_details(self, names: Sequence[str]) -> list[str]:
+        """Gives those about which it may not ask."""
+        denied: list[str] = []
         if not names:
-            return
+            return denied
         described = self._client.describe_topics(TopicCollection(list(names)), request_timeout=self._timeout_s)
         resources = [ConfigResource(ConfigResource.Type.TOPIC, name) for name in names]
         settings = self._client.describe_configs(resources, request_timeout=self._timeout_s)
@@ -88,12 +94,23 @@ class Cluster:
             self._details.pop(name, None)
             try:
                 topic_id = _uuid(described[name].result().topic_id)
-                policy = settings[resource].result()["cleanup.policy"].value
+                found = settings[resource].result()
             except KafkaException as error:
-                if error.args[0].code() != KafkaError.UNKNOWN_TOPIC_OR_PART:  # deleted meanwhile
+                if error.args[0].code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
+                    denied.append(name)
+                elif error.args[0].code() != KafkaError.UNKNOWN_TOPIC_OR_PART:  # deleted meanwhile
                     raise
                 continue
-            self._details[name] = _Details(self._clock.monotonic_ms(), topic_id, "compact" in policy)
+            policy, delay_ms = found["cleanup.policy"].value, int(found["file.delete.delay.ms"].value)
+            self._details[name] = _Details(self._clock.monotonic_ms(), topic_id, "compact" in policy, delay_ms)
+        return denied
+
+    def notes(self) -> Iterator[str]:
+        """What puts records of some topics at risk, in sentences."""
+        if self._denied:
+            yield f"{_some(self._denied)}: not archived, for this client lacks the right DescribeConfigs"
+        if hasty := [name for name, one in self._details.copy().items() if one.delete_delay_ms < _PIN_MS]:
+            yield f"{_some(hasty)}: Kafka may delete a segment before it is pinned; raise file.delete.delay.ms"
 
     # --- ends --------------------------------------------------------------------------------------------------------
     def ends(self, partitions: Collection[TopicPartition]) -> dict[TopicPartition, Ends]:
@@ -129,6 +146,10 @@ class Cluster:
             for one, answer in answers.items()
             if answer.exception() is None
         }
+
+
+def _some(names: Sequence[str]) -> str:
+    return f"topic {names[0]}" + (f" and {len(names) - 1} more" if names[1:] else "")
 
 
 def _placements(topic: TopicMetadata) -> dict[int, Placement]:

@@ -23,7 +23,7 @@ from tierd.storage.view import SegmentView
 from tierd.tiering.catalog import Catalog
 from tierd.tiering.copier import Copier, CopierParts, Ownership
 from tierd.tiering.intake import entry_of
-from tierd.tiering.watching.closed import last_epoch
+from tierd.tiering.watching.closed import last_record
 from tierd.tiering.watching.cuts import cut_out
 from tierd.tiering.watching.holes import is_dead, lacking, reaching_back, with_entries, with_gaps
 from tierd.tiering.watching.state import WatchState
@@ -45,6 +45,8 @@ class Filler:
     disk: Disk
     folder: Path
     """For parts of segments."""
+    on_copied: Callable[[int], None]
+    """Told the bytes of each segment."""
     name: TopicPartition
     part: PartitionId
 
@@ -67,6 +69,7 @@ class Filler:
         entries: list[HeadEntry] = []
         for piece in self._pieces(stock, span):
             entries.append(self._copy(piece, head))
+            self.on_copied(entries[-1].size_bytes)
             if len(entries) == _A_TURN or sum(one.size_bytes for one in entries) >= _A_TURN_BYTES:
                 break
         facts = {"partition": str(self.name), "start": span[0], "stop": entries[-1].next_base}
@@ -104,8 +107,8 @@ class Filler:
             return entry_of(copier.run())
 
     def _require_alive(self, directory: Path, segment: SegmentView, head: Head) -> None:
-        epoch = last_epoch(directory, segment)
-        if epoch is not None and is_dead(head.lineage, segment.next_base - 1, epoch):
+        last = last_record(directory, segment)
+        if last is not None and is_dead(head.lineage, *last):
             raise TierdError(f"an unclean election has dropped records of segment {segment.base}")
 
     def _first_head(self, start: int) -> Head:

@@ -1,9 +1,10 @@
 """Finds pinned records that no leader is going to copy, and has them copied from here. Loop thread only.
 
 That is when the leader's tierd was down for longer than Kafka's retention, or when a partition has moved to other
-brokers, or was deleted, while the bucket was away.
+brokers, or was deleted, while the bucket was away; or when the cluster is gone.
 """
 
+import asyncio
 import logging
 import random
 from collections.abc import Callable
@@ -42,22 +43,39 @@ class Filling:
     filler: Callable[[TopicPartition, PartitionId], Filler]
     between: Callable[[float, float], float] = random.uniform
     _due_ms: dict[_Hole, float] = field(default_factory=dict)
+    _one: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     async def look(self) -> None:
-        state, remote = self.state, self.state.options.remote
-        if not state.held or state.paused is not None:
-            return
-        found = self._to_fill() | self._to_record()
-        now_ms, exchange_ms = state.clock.monotonic_ms(), remote.head_interval_ms + remote.refresh_interval_ms
+        remote, found = self.state.options.remote, self._to_fill() | self._to_record()
+        now_ms, exchange_ms = self.state.clock.monotonic_ms(), remote.head_interval_ms + remote.refresh_interval_ms
         self._due_ms = {hole: self._due_ms.get(hole, now_ms + exchange_ms * self.between(*hole[2])) for hole in found}
         for hole, work in found.items():
-            if self._due_ms[hole] <= now_ms:
+            if self._due_ms[hole] <= now_ms and self._may_copy:
                 del self._due_ms[hole]
                 try:
-                    await state.blocking(work)
+                    await self._do(work)
                 except (TierdError, OSError) as error:
                     facts = {"partition": str(hole[0]), "start": hole[1]}
                     log.warning("what the bucket lacks is not filled in yet: %s", error, extra=facts)
+
+    async def now(self) -> None:
+        """For `tierd copy --wait`: without waiting for others. Raises TierdError, OSError."""
+        for work in self._to_fill().values() if self.state.held else ():
+            if not self._may_copy:
+                raise TierdError(f"pinned records wait: {self.state.paused}")
+            await self._do(work)
+
+    def notes(self) -> list[str]:
+        parts = {part for part, _, what in self._due_ms if what is _FILL}
+        return [f"of {len(parts)} partitions pinned records wait that no leader copies"] if parts else []
+
+    @property
+    def _may_copy(self) -> bool:
+        return self.state.held and self.state.paused is None
+
+    async def _do(self, work: Callable[[], None]) -> None:
+        async with self._one:
+            await self.state.blocking(work)
 
     def _to_fill(self) -> dict[_Hole, Callable[[], None]]:
         found: dict[_Hole, Callable[[], None]] = {}
@@ -65,7 +83,7 @@ class Filling:
             stock, head = self.pins.stock(part), self.survey.heads.get(part)
             if stock is None or not self.known.wants(name.topic):
                 continue
-            stock, left_behind = stock.stable, not self.known.has(part)
+            stock, left_behind = stock.stable, self.known.is_leaderless(part)
             if head is None:
                 missing = stock.spans if left_behind else []
             else:

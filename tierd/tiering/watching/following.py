@@ -64,6 +64,8 @@ class Following:
     async def ask(self) -> None:
         async with self._one_question:
             await self.asking.ask(lambda: self.leading.to_ask() | self.keeping.pins.unsure_ends.keys())
+            # Without a head only the cluster can say whether the topic is one to archive.
+            await self.asking.read_ends(self.keeping.pins.unsure_ends.keys() & self.leading.survey.heads.keys())
             self.leading.resign()
             if self.keeping.ripe(self.asking.book.known):
                 await self.keep()
@@ -85,7 +87,12 @@ class Following:
 
     def notes(self) -> list[str]:
         """What people should know, in sentences."""
-        return [*filter(None, [self.asking.silence]), *self.keeping.notes()]
+        return [
+            *filter(None, [self.asking.silence]),
+            *self.asking.cluster.notes(),
+            *self.keeping.notes(),
+            *self.filling.notes(),
+        ]
 
 
 async def _turn(woken: asyncio.Event) -> None:

@@ -36,8 +36,19 @@ def unrecorded(head: Head, given_up: Iterable[Gap]) -> tuple[Gap, ...]:
 
 
 def is_dead(lineage: Sequence[EpochStart], offset: int, epoch: int) -> bool:
-    """Whether the leader has another record at *offset* than one of *epoch*: an unclean election has dropped ours."""
+    """Whether an unclean election has dropped a record of *epoch* at *offset*: *lineage* has another one there."""
     return epoch_at(lineage, offset) not in (None, epoch) and epoch <= lineage[-1].epoch
+
+
+def outdated_from(head: Head, epochs: Sequence[EpochStart]) -> int | None:
+    """Where the segments begin that the next leader's tierd will drop, by the *epochs* of a replica that has heard of
+    an election since the head was written."""
+    start = None
+    for entry in reversed(head.entries) if epochs and epochs[-1].epoch > head.epoch else ():
+        if entry.epochs and not is_dead(epochs, entry.next_base - 1, entry.epochs[-1].epoch):
+            break
+        start = entry.base
+    return start
 
 
 def reaching_back(head: Head, start: int) -> Head:

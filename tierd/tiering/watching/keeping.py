@@ -9,9 +9,11 @@ from dataclasses import dataclass, field
 from tierd.base.errors import DiskFull
 from tierd.base.ids import PartitionId
 from tierd.base.spans import Span
-from tierd.remote.heads import Gap
+from tierd.remote.heads import Gap, Head
 from tierd.tiering.watching.given_up import GivenUp
+from tierd.tiering.watching.holes import outdated_from
 from tierd.tiering.watching.known import Known
+from tierd.tiering.watching.offline import read_epochs
 from tierd.tiering.watching.pins import OnlyHere, Pins, oldest
 from tierd.tiering.watching.scan import scan
 from tierd.tiering.watching.state import WatchState
@@ -34,11 +36,13 @@ class Keeping:
     given_up: GivenUp
     max_bytes: int | None
     """Of what Kafka has deleted; the oldest is given up beyond that."""
-    settled: Callable[[PartitionId], Sequence[Span]]
-    """What the bucket has of a partition for good."""
+    settled: Callable[[PartitionId], tuple[Head | None, Sequence[Span]]]
+    """See `Survey.settled`."""
     _only_here: list[OnlyHere] = field(default_factory=list)
     _due: set[PartitionId] = field(default_factory=set)
     """Replicas of which something closed may not be kept yet."""
+    _epochs: dict[PartitionId, int] = field(default_factory=dict)
+    """The leader epoch in which each replica was pinned last."""
     _all_ms: int = 0
     """Monotonic time at which all replicas are looked at again: the bucket may have lost what it had."""
     _failures: dict[str, str] = field(default_factory=dict)
@@ -51,6 +55,7 @@ class Keeping:
             known.look = scan(known.look, self.pins.places, wanted=known.wants, now_ms=self.state.clock.now_ms())
             for replica in known.look.replicas.gone:
                 self.pins.left_behind(replica.id)
+                self._epochs.pop(replica.id, None)
             for part in self._to_pin(ends):
                 with self._trying("closed segments are not kept yet", failures):
                     self._pin(part, ends.get(part))
@@ -62,8 +67,15 @@ class Keeping:
             self._failures = failures
 
     def ripe(self, ends: Mapping[PartitionId, Ends]) -> set[PartitionId]:
-        """Partitions with pins that a look with *ends* would find stable."""
-        return {part for part, end in self.pins.unsure_ends.items() if part in ends and end <= ends[part].last_stable}
+        """Partitions with pins that a look with *ends* would find stable, or that an election may have dropped."""
+        elected = {part for part in ends.keys() & self.pins.parts if not self.is_checked(part, ends[part])}
+        return elected | {
+            part for part, end in self.pins.unsure_ends.items() if part in ends and end <= ends[part].last_stable
+        }
+
+    def is_checked(self, part: PartitionId, ends: Ends) -> bool:
+        """Whether its pins have been held against the replica in this leader epoch."""
+        return self.pins.stock(part) is None or self._epochs.get(part) == ends.leader_epoch
 
     def _to_pin(self, ends: Mapping[PartitionId, Ends]) -> list[PartitionId]:
         replicas, now_ms = self.known.replicas, self.state.clock.monotonic_ms()
@@ -78,27 +90,25 @@ class Keeping:
         known, replica = self.known, self.known.replicas[part]
         if known.is_wanted(replica):
             stable_to = 0 if ends is None else ends.last_stable
-            self.pins.pin(replica, self._settled(part), stable_to, holes=known.may_have_holes(replica))
+            self.pins.pin(replica, self._settled(part), stable_to)
+        if ends is not None:
+            self._epochs[part] = ends.leader_epoch
         self._due.discard(part)
 
     def _needless(self, part: PartitionId) -> Sequence[Span]:
         replica, stock = self.known.replicas.get(part), self.pins.stock(part)
         if replica is not None and stock is not None and not self.known.is_wanted(replica):
             return [
-                *self.settled(part),
+                *self._settled(part),
                 *((one.base, one.next_base) for one in stock.closed if one.base in stock.unsure),
             ]
-        if replica is not None and self.known.leads(replica) and part not in self.state.led:
-            return ()  # about to be held against the bucket
         return self._settled(part)
 
     def _settled(self, part: PartitionId) -> Sequence[Span]:
-        """The bucket as it was seen may have a history that an unclean election has ended: the leader knows first."""
-        if part not in self.state.led:
-            return self.settled(part)
-        row = self.state.catalog.partition(part)
-        end = 0 if row is None else max(row.copied_to or 0, row.log_start or 0)
-        return [(start, min(stop, end)) for start, stop in self.settled(part) if start < end]
+        """What the bucket has for good, and of the same history as the replica."""
+        (head, spans), replica = self.settled(part), self.known.replicas.get(part)
+        end = None if head is None or replica is None else outdated_from(head, read_epochs(replica.directory))
+        return spans if end is None else [(start, min(stop, end)) for start, stop in spans if start < end]
 
     # --- room --------------------------------------------------------------------------------------------------------
     def _make_room(self) -> None:

@@ -25,11 +25,6 @@ class Known:
     def replicas(self) -> Mapping[PartitionId, Replica]:
         return self.look.replicas.by_id
 
-    def has(self, part: PartitionId) -> bool:
-        """Whether a replica that is archived lies here."""
-        replica = self.replicas.get(part)
-        return replica is not None and self.is_wanted(replica)
-
     def leads(self, replica: Replica) -> bool:
         """Whether the broker leads it now."""
         placement = self._placement(replica)
@@ -51,7 +46,8 @@ class Known:
         topic = self.topics.get(replica.name.topic)
         return self.compacted_too or topic is None or not topic.compacted
 
-    def may_have_holes(self, replica: Replica) -> bool:
-        """Whether it is archived as a compacted one; until the cluster has said so, any may be."""
-        topic = self.topics.get(replica.name.topic)
-        return self.compacted_too and (topic is None or topic.compacted)
+    def is_leaderless(self, part: PartitionId) -> bool:
+        """Whether no leader is known that archives it: it has none, has left this broker, or the cluster is silent."""
+        replica = self.replicas.get(part)
+        placement = None if replica is None else self._placement(replica)
+        return placement is None or placement.leader is None

@@ -6,7 +6,7 @@ Loop thread only. (remote/LAYOUT.md, "Beside a Kafka cluster")
 import asyncio
 import logging
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 
 from tierd.base.errors import TierdError
@@ -42,6 +42,8 @@ class Leading:
     known: Known
     ends: Mapping[PartitionId, Ends]
     pins: Pins
+    is_checked: Callable[[PartitionId, Ends], bool]
+    """See `Keeping`."""
     survey: Survey
     publisher: Publisher
     copying: Copying
@@ -80,7 +82,7 @@ class Leading:
         if showing is None or ends is None or ends.leader_epoch != state.epoch_of(part):
             return
         try:
-            view = await showing.view(ends)
+            view = await showing.view(ends, self.known.replicas.get(part, showing.replica).bases[0])
         except (TierdError, OSError) as error:
             self._note(part, f"{showing.replica.name} cannot be copied yet: {error}")
             return
@@ -96,8 +98,8 @@ class Leading:
     async def _begin_each(self, due: Iterator[Replica]) -> None:
         for replica in due:
             part, ends = replica.id, self.ends.get(replica.id)
-            if ends is None or self.copying.is_busy(part):  # a copy of an earlier term would commit into this one
-                continue
+            if ends is None or not self.is_checked(part, ends) or self.copying.is_busy(part):
+                continue  # pins may be of a dead history; a copy of an earlier term would commit into this one
             try:
                 taken = await self._take(replica, ends.leader_epoch)
             except (TierdError, OSError) as error:

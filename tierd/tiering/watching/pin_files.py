@@ -8,14 +8,14 @@ from pathlib import Path
 
 from tierd.base.disk import Disk, publish
 from tierd.base.ids import ID_CHARS, PartitionId, Uuid
-from tierd.base.spans import Span
 from tierd.storage import names
 from tierd.storage.folders import make_folder
 from tierd.storage.names import Suffix
+from tierd.storage.view import SegmentView
 from tierd.tiering.watching.values import Replica
 
 _STABLE = "stable"
-"""Of each run of segments that lie below the last stable offset a line: its first offset and the one behind it."""
+"""A line for each segment that lies below the last stable offset: base offset, next base offset, bytes."""
 _COPY_BYTES = 4 << 20
 
 
@@ -49,14 +49,16 @@ def log_bases(folder: Path) -> list[int]:
     return sorted(file.offset for file in files if file and file.suffix is Suffix.LOG and not file.mark)
 
 
-def read_stable(folder: Path) -> list[Span]:
-    """What a line that cannot be read has said is unsure again. Raises OSError."""
+def read_stable(folder: Path) -> dict[tuple[int, int], int]:
+    """Where each stable segment ends, by its base and size. One whose line cannot be read is unsure again."""
     raw = (folder / _STABLE).read_bytes() if (folder / _STABLE).exists() else b""
-    return [(int(start), int(stop)) for start, stop in re.findall(rb"(?m)^(\d{1,19}) (\d{1,19})\n", raw)]
+    lines = re.findall(rb"(?m)^(\d{1,19}) (\d{1,19}) (\d{1,19})\n", raw)
+    return {(int(base), int(size_bytes)): int(next_base) for base, next_base, size_bytes in lines}
 
 
-def write_stable(disk: Disk, folder: Path, spans: Iterable[Span]) -> None:
-    publish(disk, folder / _STABLE, b"".join(b"%d %d\n" % span for span in spans))
+def write_stable(disk: Disk, folder: Path, segments: Iterable[SegmentView]) -> None:
+    lines = (b"%d %d %d\n" % (one.base, one.next_base, one.size_bytes) for one in segments)
+    publish(disk, folder / _STABLE, b"".join(lines))
 
 
 def carry(disk: Disk, source: Path, target: Path, bases: Collection[int], ends: Collection[int]) -> None:

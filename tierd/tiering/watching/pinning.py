@@ -1,7 +1,10 @@
-"""One look at one replica: what of it is pinned, and what was pinned and is another segment now. Blocking."""
+"""One look at one replica: which of its segments are pinned, which pins are stable, and which are void. Blocking.
+
+A stable pin holds records that the cluster has acknowledged. Here it goes only when an election has dropped them, or
+for a segment of its name that has them and more; whatever else Kafka does to its own files leaves it alone.
+"""
 
 import os
-from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
@@ -9,14 +12,16 @@ from pathlib import Path
 
 from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile, DiskFull
-from tierd.base.spans import Span, covers
+from tierd.base.spans import Span, covers, runs
 from tierd.storage import names
 from tierd.storage.folders import make_folder
 from tierd.storage.metadata import parse_partition_metadata
 from tierd.storage.names import Mark, Suffix
 from tierd.storage.view import SegmentView
-from tierd.tiering.watching.closed import look_at
+from tierd.tiering.watching.closed import last_record, look_at
 from tierd.tiering.watching.holding import Holder
+from tierd.tiering.watching.holes import is_dead
+from tierd.tiering.watching.offline import read_epochs
 from tierd.tiering.watching.pin_files import log_bases, read_stable
 from tierd.tiering.watching.values import Replica, joined_from
 
@@ -28,20 +33,27 @@ class Pin:
     view: SegmentView
     mark: tuple[int, int]
     """Inode and mtime of its log."""
+    last: tuple[int, int] | None
+    """Offset and leader epoch of its last record."""
     stable: bool = False
-    """It was a part of the replica while that lay below the last stable offset: the cluster keeps these records."""
+    """It was a part of the replica while that lay below the last stable offset."""
 
-
-def pin_of(folder: Path, base: int, next_base: int | None = None, *, holes: bool = False) -> Pin:
-    """Raises OSError."""
-    mark = _mark(folder / names.log_file(base))
-    return Pin(look_at(folder, base, next_base, holes=holes), mark)
+    def confirmed(self, next_base: int) -> "Pin":
+        return replace(self, view=replace(self.view, next_base=next_base), stable=True)
 
 
 def pins_in(folder: Path) -> dict[int, Pin]:
     """What an earlier run has left, by base offset. Raises OSError."""
-    stable, pins = read_stable(folder), {base: pin_of(folder, base) for base in log_bases(folder)}
-    return {base: replace(pin, stable=covers(stable, base, pin.view.next_base)) for base, pin in pins.items()}
+    stable, pins = read_stable(folder), {base: _pin_of(folder, base) for base in log_bases(folder)}
+    for base, pin in pins.items():
+        if (next_base := stable.get((base, pin.view.size_bytes))) is not None:
+            pins[base] = pin.confirmed(next_base)
+    return pins
+
+
+def _pin_of(folder: Path, base: int, next_base: int | None = None) -> Pin:
+    mark, view = _mark(folder / names.log_file(base)), look_at(folder, base, next_base)
+    return Pin(view, mark, last_record(folder, view))
 
 
 def _mark(path: Path) -> tuple[int, int]:
@@ -57,7 +69,6 @@ class Pinning:
     folder: Path
     pins: dict[int, Pin]
     """By base offset; `run` changes it."""
-    holes: bool
     untidy: bool = False
     """There are files in the folder that belong to none of `pins`."""
 
@@ -66,15 +77,13 @@ class Pinning:
         taken: list[int] = []
         failure = None
         try:
-            self._forget(self._rewritten())
+            self._forget(self._void())
             missing = self._missing(settled)
             if missing:
                 make_folder(self.disk, self.folder)
             for base, next_base in missing:
                 if self._take(base, next_base):
                     taken.append(base)
-            self._forget(self._overlapped())
-            self._stretch()
             self._confirm(stable_to)
             if self.pins:
                 self._renew(names.LEADER_EPOCH_CHECKPOINT)
@@ -86,76 +95,73 @@ class Pinning:
             self.disk.fsync_dir(self.folder)
         return failure
 
-    def _stretch(self) -> None:
-        """A compacted segment reaches to the next one, which its batches do not tell after a restart."""
-        bases = self.replica.bases
-        for base, following in pairwise(sorted({*self.pins, *bases})) if self.holes else ():
-            pin = self.pins.get(base)
-            if pin is not None and base >= bases[0] and pin.view.next_base < following:
-                self.pins[base] = replace(pin, view=replace(pin.view, next_base=following))
-
-    def _confirm(self, stable_to: int) -> None:
-        """Not what lies before a hole: a replica that was far behind drops its log, acknowledged or not."""
-        bases = self.replica.bases
-        start = joined_from([pin.view for _, pin in sorted(self.pins.items())], bases[0])
-        for base, pin in self.pins.items():
-            if not pin.stable and start <= base < bases[-1] and pin.view.next_base <= stable_to:
-                self.pins[base] = replace(pin, stable=True)
-
     def _forget(self, bases: list[int]) -> None:
         self.untidy |= bool(bases)
         for base in bases:
             self.pins.pop(base, None)
 
-    def _rewritten(self) -> list[int]:
-        """A replica that was cut off inside or before a pinned segment has gone on in the same file, or in a new one of
-        that name. (In a compacted topic the new one only has less.)"""
-        found: list[int] = []
-        for base in () if self.holes else self.replica.bases[:-1]:
-            if base in self.pins:
-                try:
-                    mark = _mark(self.replica.directory / names.log_file(base))
-                except FileNotFoundError:
-                    continue  # retention was faster
-                if mark != self.pins[base].mark:
-                    found.append(base)
-        return found
+    def _void(self) -> list[int]:
+        epochs, closed = read_epochs(self.replica.directory) if self.pins else [], set(self.replica.bases[:-1])
 
-    def _missing(self, settled: Sequence[Span]) -> list[tuple[int, int]]:
+        def is_void(base: int, pin: Pin) -> bool:
+            if base < self.replica.bases[0]:  # an empty one may be that with which a new replica began
+                return not pin.stable and not pin.view.size_bytes
+            if not pin.stable:
+                return base not in closed or self._is_rewritten(pin)
+            cut = os.stat(self.folder / names.log_file(base)).st_size != pin.view.size_bytes  # a link shares that
+            return cut or (pin.last is not None and is_dead(epochs, *pin.last))
+
+        found = [base for base, pin in self.pins.items() if is_void(base, pin)]
+        return found if found and self._is_still_there() else []
+
+    def _is_rewritten(self, pin: Pin) -> bool:
+        """A replica that was cut off inside or before it has gone on in the same file, or in a new one of that name."""
+        try:
+            return _mark(self.replica.directory / names.log_file(pin.view.base)) != pin.mark
+        except FileNotFoundError:
+            return False  # retention was faster
+
+    def _missing(self, settled: Sequence[Span]) -> list[Span]:
         """(base, where the next one seems to begin) of each that is to be pinned, oldest first."""
-        closed = pairwise((*self.replica.leaving, *self.replica.bases))
-        missing = [one for one in closed if one[0] not in self.pins and not covers(settled, *one)]
-        if self.holes:  # several have become one: what is pinned of them has more
-            missing = [one for one in missing if not any(one[0] < base < one[1] for base in self.pins)]
-        return missing
+        replica, pins = self.replica, self.pins
+        safe = runs([*settled, *((base, pin.view.next_base) for base, pin in pins.items() if pin.stable)])
+        return [
+            (base, stop)
+            for base, stop in pairwise((*replica.leaving, *replica.bases))
+            if not covers(safe, base, stop)
+            and (base not in pins or (pins[base].stable and self._is_rewritten(pins[base])))
+        ]
 
-    def _overlapped(self) -> list[int]:
-        """Pinned segments that the replica has cut off since, and has written others over their offsets."""
-        bases, found = self.replica.bases, []
-        for base in () if self.holes else self.pins:
-            if bases[0] < base < bases[-1] and base not in self.replica.bases:
-                below = bases[bisect_left(bases, base) - 1]
-                try:
-                    view = self.pins[below].view if below in self.pins else look_at(self.replica.directory, below, None)
-                except FileNotFoundError:
-                    continue  # retention was faster
-                if view.next_base > base:
-                    found.append(base)
-        return found
+    def _confirm(self, stable_to: int) -> None:
+        """Not what lies before a hole: a replica that was far behind drops its log, acknowledged or not."""
+        following = dict(pairwise(self.replica.bases))
+        start = joined_from([pin.view for _, pin in sorted(self.pins.items())], self.replica.bases[0])
+        for base, pin in self.pins.items():
+            end = following.get(base, pin.view.next_base)
+            if not pin.stable and base >= start and end <= stable_to and self._reaches(pin.view, end):
+                self.pins[base] = pin.confirmed(end)
+
+    def _reaches(self, segment: SegmentView, end: int) -> bool:
+        """Whether no record lies between its last one and *end*: compaction has taken them, now or long ago.
+
+        A listing may miss the file between them: one that has just been made, or one that retention has renamed, which
+        it does to the older one first.
+        """
+        between, own = (self.replica.directory / names.log_file(at) for at in (segment.next_base, segment.base))
+        return segment.next_base == end or (not between.exists() and own.exists())
 
     def _take(self, base: int, next_base: int) -> bool:
         """The log last: without it the others are nothing. False when Kafka has deleted it."""
-        for suffix in _BESIDE:
-            self._renew(names.segment_file(base, suffix))
+        beside = [names.segment_file(base, suffix) for suffix in _BESIDE]
+        absent = [self.folder / name for name in beside if not self._renew(name)]
         for offset in (base, next_base):
             self._renew(names.snapshot_file(offset))
-        if not self._renew(names.log_file(base)):
+        pin = _pin_of(self.folder, base, next_base) if self._renew(names.log_file(base)) else None
+        if pin is None or (not pin.view.size_bytes and base in self.replica.leaving):
             self.untidy = True
             return False
-        pin = pin_of(self.folder, base, next_base, holes=self.holes)
-        if not pin.view.size_bytes and (base in self.replica.leaving or not self.holes):
-            self.untidy = True  # with which a new replica began: the offsets up to the next one are not empty
-            return False
+        for path in filter(Path.exists, absent):  # of an earlier segment of this name
+            self.holder.drop(path)
         self.pins[base] = pin
         return True
 

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from tierd.base.disk import Disk
 from tierd.base.ids import PartitionId, TopicPartition
-from tierd.base.spans import Span, covers, runs
+from tierd.base.spans import Span, covers
 from tierd.storage import names
 from tierd.storage.view import SegmentView
 from tierd.tiering.watching.holding import Holder
@@ -60,11 +60,11 @@ class _Pinned:
     pins: Mapping[int, Pin]
     """By base offset."""
     bases: tuple[int, ...] = ()
-    """Of Kafka's log: what was pinned from the last one on is written to again, or cut off. Empty: there is none."""
+    """Of Kafka's log. Empty: there is none."""
 
     @cached_property
     def stock(self) -> Stock:
-        closed = tuple(pin.view for base, pin in sorted(self.pins.items()) if not self.bases or base < self.bases[-1])
+        closed = tuple(pin.view for _, pin in sorted(self.pins.items()))
         unsure = frozenset(base for base, pin in self.pins.items() if not pin.stable)
         return Stock(self.folder, closed, unsure, joined_from(closed, self.bases[0]) if self.bases else 0)
 
@@ -76,8 +76,8 @@ class _Pinned:
         )
 
     @cached_property
-    def stable(self) -> list[Span]:
-        return runs((base, pin.view.next_base) for base, pin in self.pins.items() if pin.stable)
+    def stable(self) -> tuple[SegmentView, ...]:
+        return self.stock.stable.closed
 
     @property
     def ends(self) -> set[int]:
@@ -124,19 +124,19 @@ class Pins:
         pinned = self._parts.get(part)
         return None if pinned is None else pinned.stock
 
-    def pin(self, replica: Replica, settled: Sequence[Span] = (), stable_to: int = 0, *, holes: bool = False) -> None:
+    def pin(self, replica: Replica, settled: Sequence[Span] = (), stable_to: int = 0) -> None:
         """Keep every closed segment of *replica* that is not *settled*; those up to *stable_to* are stable. Durable
         when it returns.
 
-        *holes*: the topic is compacted; of each segment that is kept which was seen first. Raises DiskFull, OSError:
-        what could be pinned before, the oldest first, is; call it again.
+        Raises DiskFull, OSError: what could be pinned before, the oldest first, is; call it again.
         """
         nothing = _Pinned(folder_of(self.places[replica.directory.parent], replica), {})
         before = self._parts.get(replica.id, nothing)
         if before.folder != nothing.folder:  # it has moved to another log directory
-            before = self._carried(before, nothing, [base for base in before.pins if base < replica.bases[0]])
+            needed = [base for base, pin in before.pins.items() if pin.stable or base < replica.bases[0]]
+            before = self._carried(before, nothing, needed)
             self._keep(replica.id, before)
-        work = Pinning(self.disk, self.holder, replica, before.folder, dict(before.pins), holes)
+        work = Pinning(self.disk, self.holder, replica, before.folder, dict(before.pins))
         failure = work.run(settled, stable_to)
         now = _Pinned(before.folder, work.pins, replica.bases)
         if now.pins and now.stable != before.stable:

@@ -22,6 +22,7 @@ from tierd.tiering.archive.process import ArchiveProcess
 from tierd.tiering.archive.survey import Survey
 from tierd.tiering.equipment import equip, open_catalog, reader_options
 from tierd.tiering.reader import RemoteReader
+from tierd.tiering.verbs import Outcome
 from tierd.tiering.watching import messages as w
 from tierd.tiering.watching.beside import beside
 from tierd.tiering.watching.tierer import WatchTierer
@@ -43,11 +44,11 @@ class WatchProcess(ArchiveProcess):
         ring = load_ring(options.remote.encryption.key_files, options.remote.encryption.active)
         self._equipment = has = await equip(options, ring, self._clock, self._disk)
         look = Bucket(ReadOnlyStore(has.store), has.bucket.keys, has.bucket.url, ring)
+        survey = Survey(look, has.catalog)
         reading = replace(reader_options(options), pass_gaps=True)
         self._reader = reader = RemoteReader(
-            look.store, has.catalog, options.state_dir / CACHE, self._clock, reading, ring
+            look.store, has.catalog, options.state_dir / CACHE, self._clock, reading, ring, survey.has_passed
         )
-        survey = Survey(look, has.catalog)
         self._keeper = Keeper(
             survey, options.remote.refresh_interval_ms, forget=reader.forget, rearranged=reader.rearranged
         )
@@ -85,9 +86,22 @@ class WatchProcess(ArchiveProcess):
     def _moved(self, ends: Mapping[PartitionId, Ends]) -> None:
         self._send(w.EndsMoved(tuple(w.PartitionEnds(part, one) for part, one in ends.items())))
 
-    async def _run(self, message: m.Run) -> m.Message:
-        await self._open_watching().following.look()  # "all" includes what Kafka has closed a moment ago
-        return await super()._run(message)
+    async def _run(self, message: m.Run) -> m.Ran:
+        if message.verb != "copy":
+            return await super()._run(message)
+        tierer = self._open_watching()
+        following, totals = tierer.following, tierer.copying.totals
+        segments, size_bytes = totals.segments, totals.bytes
+        await following.look()  # "all" includes what Kafka has closed a moment ago
+        if message.dry or not message.wait:
+            return await super()._run(message)
+        await following.filling.now()
+        result = (await super()._run(message)).result
+        if result.outcome is Outcome.DONE and following.asking.silence and tierer.keeping.pins.unsure_ends:
+            result = replace(result, outcome=Outcome.PINNED, detail=f"closed segments wait: {following.asking.silence}")
+        return m.Ran(
+            message.call, replace(result, segments=totals.segments - segments, bytes=totals.bytes - size_bytes)
+        )
 
     async def _ping(self, message: m.Ping) -> m.Alive:
         alive = await super()._ping(message)

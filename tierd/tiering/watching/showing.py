@@ -37,16 +37,29 @@ class Showing:
     _made_of: object = None
     _one: asyncio.Lock = field(default_factory=asyncio.Lock)
 
-    async def view(self, ends: Ends) -> PartitionView | None:
-        """None: it is as it was. Raises TierdError, OSError."""
+    async def view(self, ends: Ends, kafka_start: int) -> PartitionView | None:
+        """None: it is as it was. *kafka_start*: the replica's first offset. Raises TierdError, OSError."""
         async with self._one:
             state, replica = self.state, self.replica
-            row, stock = state.catalog.partition(replica.id), self.pins.stock(replica.id)
-            if row is None or self._made_of == (row, stock, ends):
+            row, stock = (
+                state.catalog.partition(replica.id),
+                self.pins.stock(replica.id) or Stock(replica.directory, ()),
+            )
+            if row is None or self._made_of == (row, stock, ends, kafka_start):
                 return None
             log_start = row.log_start or 0
-            shown = await self._next(stock or Stock(replica.directory, ()), max(row.copied_to or 0, log_start))
-            self._made_of = (row, stock, ends)
+            end = max(row.copied_to or 0, log_start)
+            shown = await self._next(stock, end)
+            held = [
+                *shown.spans,
+                *stock.stable.spans,
+                (stock.joined_from if stock.closed else kafka_start, ends.high_watermark + 1),
+            ]
+            held_from = min((start for start, stop in held if stop > end), default=end)
+            if held_from > end:  # the head shows the hole at once: to those who can fill it, and to people
+                state.catalog.set_copied_to(replica.id, held_from)
+                state.catalog.touch_head(replica.id)
+            self._made_of = (row, stock, ends, kafka_start)
             settings = state.options.topics.resolve(replica.name.topic, adopted=True)
             return view_of(replica.name, replica.id, shown, ends, settings, log_start)
 

@@ -33,6 +33,7 @@ from tierd.tiering.watching.beside import Beside
 from tierd.tiering.watching.bucket import enter
 from tierd.tiering.watching.filler import Filler
 from tierd.tiering.watching.filling import Filling
+from tierd.tiering.watching.fleet_gaps import FleetGaps
 from tierd.tiering.watching.following import Following
 from tierd.tiering.watching.given_up import GivenUp
 from tierd.tiering.watching.hints import Hints
@@ -79,9 +80,19 @@ class WatchTierer(Tierer):
         known, given_up = Known(options.node_id, options.watch.compacted, options.watch.wants), GivenUp(catalog)
         asking = Asking(known, beside.cluster, self._aside)
         self.keeping = Keeping(self.state, known, beside.pins, given_up, options.watch.pin_max_bytes, survey.settled)
-        self.leading = Leading(self.state, known, asking.book.known, beside.pins, survey, self.publisher, self.copying)
+        self.leading = Leading(
+            self.state,
+            known,
+            asking.book.known,
+            beside.pins,
+            self.keeping.is_checked,
+            survey,
+            self.publisher,
+            self.copying,
+        )
         filling = Filling(self.state, known, beside.pins, given_up, survey, self._filler)
         self.following = Following(known, self.keeping, asking, self.leading, filling)
+        self.gaps = FleetGaps(self.state, self.copying, self.publisher, survey, self._filler)
         for row in catalog.partitions():  # others may have led them since
             catalog.forget(row.part)
         self._reported: tuple[int, object] = (0, None)
@@ -129,7 +140,7 @@ class WatchTierer(Tierer):
 
     def _filler(self, name: TopicPartition, part: PartitionId) -> Filler:
         folder = self.state.options.state_dir / CUTS / "filling"
-        return Filler(self.state, self.copying.tries.parts(), self._disk, folder, name, part)
+        return Filler(self.state, self.copying.tries.parts(), self._disk, folder, self.copying.count, name, part)
 
     async def _report(self) -> None:
         """Say in the bucket how far this broker's partitions are archived: soon after a change, else now and again."""

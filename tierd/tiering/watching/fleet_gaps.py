@@ -1,0 +1,61 @@
+"""`tierd gaps` beside a Kafka cluster: also of partitions that another broker leads, or none any more."""
+
+from collections.abc import Callable, Iterator
+
+from tierd.base.ids import PartitionId, TopicPartition
+from tierd.remote.heads import Gap, Head
+from tierd.tiering.archive.survey import Survey
+from tierd.tiering.copying import Copying
+from tierd.tiering.gaps import GapRow, Gaps, Missing, accepted_row, chosen, holes, open_row, still_open
+from tierd.tiering.publish import Publisher
+from tierd.tiering.watching.filler import Filler
+from tierd.tiering.watching.state import WatchState
+
+
+class FleetGaps(Gaps):
+    """Of those it goes by the heads, as the last look at the bucket has shown them. Loop thread only."""
+
+    def __init__(
+        self,
+        state: WatchState,
+        copying: Copying,
+        publisher: Publisher,
+        survey: Survey,
+        filler: Callable[[TopicPartition, PartitionId], Filler],
+    ) -> None:
+        super().__init__(state, copying, publisher)
+        self._survey = survey
+        self._filler = filler
+
+    async def known(self) -> tuple[GapRow, ...]:
+        rows = list(await super().known())
+        for _, head in self._others():
+            rows += [accepted_row(head.topic, head.partition, gap) for gap in head.gaps]
+            rows += [open_row(head.topic, head.partition, one) for one in _open(head)]
+        return tuple(rows)
+
+    async def accept(
+        self, topic: str, partition: int, start: int | None, stop: int | None, *, who: str, why: str, dry: bool
+    ) -> tuple[GapRow, ...]:
+        name, now_ms = TopicPartition(topic, partition), self._state.clock.now_ms()
+        found = [
+            (part, head)
+            for part, head in self._others()
+            if (head.topic, head.partition) == (topic, partition) and _open(head)
+        ]
+        if not found:
+            return await super().accept(topic, partition, start, stop, who=who, why=why, dry=dry)
+        part, head = found[0]  # of topics that had one name, one after the other
+        missing = chosen(_open(head), start, stop, str(name))
+        gaps = [Gap(start=one.start, stop=one.stop, reason=why, who=who, accepted_ms=now_ms) for one in missing]
+        if not dry:
+            await self._state.blocking(lambda: self._filler(name, part).record(head, gaps))
+        return tuple(accepted_row(topic, partition, gap) for gap in gaps)
+
+    def _others(self) -> Iterator[tuple[PartitionId, Head]]:
+        return ((part, head) for part, head in self._survey.heads.items() if not self._state.looks_after(part))
+
+
+def _open(head: Head) -> list[Missing]:
+    there = [(entry.base, entry.next_base) for entry in head.entries]
+    return still_open(holes(there, head.log_start, head.copied_to or 0), head.gaps)

@@ -162,12 +162,12 @@ def test_a_segment_that_retention_took_while_it_was_copied_holds_nothing_up(tmp_
     drive(tmp_path, work)
 
 
-def test_evict_beside_a_copy_does_not_end_as_if_the_disk_were_empty(tmp_path: Path) -> None:
+def test_evict_beside_a_copy_is_done_and_names_what_stays(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         bench.adopt("codec-none-0")
         await bench.open(who())
         beside = await bench.tierer.verbs.evict(no_report)
-        assert beside.outcome is Outcome.PINNED
+        assert beside.outcome is Outcome.DONE
         assert [row.waiting.reason for row in beside.left] == ["copying"]
         await bench.copy()
         assert (await bench.tierer.verbs.evict(no_report)).outcome is Outcome.DONE

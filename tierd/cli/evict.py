@@ -17,8 +17,7 @@ from tierd.cli.verbs import report
 def evict(config: Path | None, data: tuple[Path, ...], state: Path | None, dry_run: bool, as_json: bool) -> int:
     """Drop every local segment whose copy is committed, whatever local retention says, and wait for it.
 
-    Segments that may not be copied stay; that is no failure. Exit code 3 when some stay whose copy is on its way
-    (`tierd copy --wait` waits for it) or lost, 5 while the bucket is not claimed.
+    Segments that are not copied stay; that is no failure. Exit code 5 while the bucket is not claimed.
     """
     socket = settings_at(config, data, state).control_socket
     with verb_progress("evict") as show:

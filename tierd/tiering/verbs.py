@@ -22,8 +22,7 @@ _TRIES = 3
 _ANSWER_S = 10
 """A bucket that says nothing for so long counts as one that does not answer."""
 _STUCK = frozenset({"pinned", "paused", "lost", "uncleaned"})
-_BEHIND = ("lost", "copying", "retrying", "hung")
-"""What keeps a disk from being emptied now, and not after another `tierd copy --wait`; the worst first."""
+
 _UNSEEN = (
     "who reads the bucket alone sees some of it later: not every head or topic file could be written (see the log)"
 )
@@ -135,8 +134,8 @@ class Verbs:
             return VerbResult(outcome=Outcome.UNAVAILABLE, detail=str(error))
         left = self._left()
         if verb == "evict":
-            left = [row for row in left if row.waiting.reason in _BEHIND]
-        outcome, detail = _done_unless(left, _BEHIND if verb == "evict" else ("lost",))
+            left = [row for row in left if row.waiting.reason == "lost"]
+        outcome, detail = _lost_or_done(left)
         if not await self._answers():
             outcome, detail = Outcome.UNAVAILABLE, self._state.claim.detail or "the bucket does not answer"
         return VerbResult(
@@ -281,7 +280,7 @@ class Verbs:
         except RemoteUnavailable as error:
             return VerbResult(outcome=Outcome.UNAVAILABLE, detail=str(error), segments=segments, bytes=size)
         left = tuple(self._left())
-        outcome, detail = _done_unless(left, _BEHIND)
+        outcome, detail = _lost_or_done(left)
         return VerbResult(outcome=outcome, detail=detail, segments=segments, bytes=size, left=left)
 
     async def _may_not_evict(self) -> VerbResult | None:
@@ -305,11 +304,10 @@ def unclaimed(claim: Claim) -> VerbResult | None:
     return VerbResult(outcome=outcome, detail=claim.detail)
 
 
-def _done_unless(left: Sequence[VerbRow], reasons: Sequence[str]) -> tuple[Outcome, str]:
-    """A disk that is not as empty as it could be must not look as if all were well."""
-    found = {row.waiting.reason: row.waiting.detail for row in left}
-    worst = next((found[reason] for reason in reasons if reason in found), None)
-    return (Outcome.DONE, "") if worst is None else (Outcome.PINNED, worst)
+def _lost_or_done(left: Sequence[VerbRow]) -> tuple[Outcome, str]:
+    """What the bucket has lost keeps the disk from being emptied: it must not end as if all were well."""
+    lost = next((row.waiting.detail for row in left if row.waiting.reason == "lost"), None)
+    return (Outcome.DONE, "") if lost is None else (Outcome.PINNED, lost)
 
 
 def _planned(view: PartitionView, segments: Sequence[SegmentView]) -> PlannedRow:

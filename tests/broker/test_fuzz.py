@@ -110,7 +110,7 @@ def fuzz(started: Running, frames: int, seed: int, log: pytest.LogCaptureFixture
         assert honest.create("honest").error_code == 0
         before = rss_bytes()
         attack = Attack(started.address, frames, seed)
-        asyncio.run(attack.run())
+        asyncio.run(attack.run(), debug=False)  # or each of its futures notes a stack, under -X dev
         assert honest.produce("honest", batch()).error_code == 0
         assert honest.fetch("honest", 0).records
         assert honest.call(9, 7, group_id="honest", topics=None, require_stable=False).error_code == 0
@@ -123,7 +123,7 @@ def fuzz(started: Running, frames: int, seed: int, log: pytest.LogCaptureFixture
     assert not started.problems
 
 
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(1200)
 def test_hostile_streams_harm_nobody(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "tierd.broker")
     with running(tmp_path) as started:

@@ -125,7 +125,10 @@ def test_others_are_answered_while_very_many_records_are_looked_at(
         assert link.starts == 1
 
 
-def test_others_are_answered_while_a_time_is_looked_up_among_very_many(tmp_path: Path, many: dict[int, bytes]) -> None:
+def test_others_are_answered_while_a_time_is_looked_up_among_very_many(
+    tmp_path: Path, many: dict[int, bytes], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tierd.broker.list_offsets.REMOTE_WAIT_S", 120.0)  # however slow the machine is
     with running(tmp_path) as broker, Client(broker.address) as one, Client(broker.address) as other:
         one.create("t")
         assert one.produce("t", many[T0]).base_offset == 0

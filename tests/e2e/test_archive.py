@@ -73,7 +73,7 @@ def test_its_status_shows_it(archived: Archived) -> None:
         if topic in shown and end is not None and not topic.startswith("__"):
             assert (shown[topic]["log_end"], shown[topic]["copied_to"], shown[topic]["gaps"]) == (end, end, [])
     text = archived.daemon.verb("status").stdout
-    assert "claim none" in text
+    assert text.splitlines()[0].endswith(", running"), "an archive has no claim"
     assert "archive" in archived.daemon.verb("evict", expect=2).stderr
 
 

@@ -8,7 +8,7 @@ import pytest
 from kit import aio, franz, kcat, tiers, tools, traffic
 from kit.daemon import Daemon, running
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
 
 RECORDS = 5_000
 

@@ -226,8 +226,8 @@ def test_a_partition_moves_under_two_real_clients_and_a_bucket(tmp_path: Path) -
                 while daemon.partition("t")["directory"] != str(target):
                     client.fetch("t", 0, max_wait=100)
         tiers.copy(daemon, roll=True)
-        logs = sorted(path.name for path in (tmp_path / "bucket").rglob("*.log"))
-        assert len(logs) == len({name[:20] for name in logs}), "nothing was copied twice"
+        bases = [path.name[:20] for path in (tmp_path / "bucket").rglob("*.rsm-manifest")]
+        assert len(bases) == len(set(bases)), "nothing was committed twice"  # a try that a move cuts off leaves a log
         assert traffic.digest(traffic.consume_confluent(daemon.address, "t", 0, 6000)) == traffic.digest(sent)
         tiers.evict(daemon)
         assert traffic.digest(traffic.consume_kafka_python(daemon.address, "t", 0, 6000)) == traffic.digest(sent)

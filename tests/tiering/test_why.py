@@ -70,8 +70,8 @@ def test_why_it_is_still_in_the_bucket(tmp_path: Path) -> None:
             found = reasons(bench.tierer, part)[2]
             return ("", "") if found is None else (found.reason, found.detail)
 
-        await bench.open(who())
         bench.local.set(part, settings=replace(SETTINGS, remote_log_copy_disable=True))
+        await bench.open(who())
         await bench.copy()
         assert remote() == ("", "")
         bench.local.set(part, settings=SETTINGS)

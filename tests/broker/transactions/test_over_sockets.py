@@ -14,6 +14,7 @@ from kio.serial import entity_reader
 
 from broker.client import Client, batch
 from broker.running import Running, running
+from kit.clock import FakeClock
 from kit.golden import golden
 from tierd.broker.transactions.codec import decode_key, decode_transaction
 from tierd.broker.transactions.model import State, Transaction
@@ -284,7 +285,8 @@ def test_an_adopted_coordinator_goes_on(tmp_path: Path) -> None:
     for path in (golden("kafka") / "clean").iterdir():
         if path.name in (f"{STATE_TOPIC}-0", "txn-0", "compacted-txn-0", "meta.properties"):
             (shutil.copytree if path.is_dir() else shutil.copyfile)(path, data / path.name)
-    with running(tmp_path) as started, Client(started.address) as client:
+    # By the real clock the recorded ids have expired.
+    with running(tmp_path, clock=FakeClock()) as started, Client(started.address) as client:
         answer = client.call(LIST, 0, state_filters=[], producer_id_filters=[])
         found = {row.transactional_id: (row.producer_id, row.transaction_state) for row in answer.transaction_states}
         assert found["tx-a"][0] == 15

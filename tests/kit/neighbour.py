@@ -77,6 +77,10 @@ class Neighbour:
         await tierer.following.filling.look()
         await tierer.following.look()
 
+    async def close(self) -> None:
+        await self.tierer.close()
+        self.shown.close()
+
     def records(self, part: PartitionId) -> Mapping[int, bytes]:
         """Those that count, by offset, out of the bucket; the segments follow each other without a gap."""
         rows = [row.remote for row in self.shown.segments(part, CopyState.COPY_FINISHED)]

@@ -4,6 +4,7 @@ import asyncio
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -45,8 +46,7 @@ async def neighbours(root: Path, cluster: Cluster, topic: str) -> AsyncIterator[
         yield found
     finally:
         for one in found.values():
-            await one.tierer.close()
-            one.shown.close()
+            await one.close()
 
 
 async def rounds(found: Neighbours) -> None:
@@ -229,6 +229,13 @@ def test_what_the_limit_of_pins_gives_up_is_a_gap_on_record(tmp_path: Path, clus
             (gap,) = await leader.tierer.gaps.known()
             assert (gap.start, gap.accepted, gap.who) == (0, True, "watch.pin.max.bytes")
             assert min(leader.records(part)) == gap.stop
+            leader.tierer.keeping.max_bytes = None
+            leader.tierer.reconfigure(replace(leader.tierer.state.options, disk_drop_bytes=2**60))
+            fill(cluster, "limited", 200, 100)
+            await pin(leader)
+            forget(cluster, "limited", 220)
+            await pin(leader)
+            assert [one.who for one in leader.tierer.keeping.given_up.of(part)] == ["tierd.disk.drop.bytes"]
 
     asyncio.run(run())
 

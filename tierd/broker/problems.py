@@ -114,7 +114,7 @@ def lost_offsets(start: int, stop: int) -> str:
 
 
 def _lost_in_bucket(start: int, stop: int, partition: Partition) -> str:
-    if partition.log.may_lag:
+    if partition.log.may_lag and partition.log.remote_end(start, committed=False) == start:
         return f"offsets {start} to {stop - 1} are not in the bucket: readers wait there, until `tierd gaps accept`"
     if partition.archived:
         return f"{lost_offsets(start, stop)} in the bucket: readers go on behind them"

@@ -1,0 +1,35 @@
+"""Which buckets the tierds of a Kafka cluster do not write to."""
+
+import asyncio
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kit.golden import golden
+from kit.neighbour import Neighbour
+from tierd.base.clock import SystemClock
+from tierd.base.errors import StartRefused
+from tierd.remote.memory import MemoryStore
+from tierd.remote.store import ObjectInfo
+
+
+class Unconditional(MemoryStore):
+    def put(self, *what: Any, **how: Any) -> ObjectInfo:
+        return super().put(*what, **(how | {"if_match": None}))
+
+
+def test_one_without_conditional_writes_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "data").mkdir()
+    (tmp_path / "data" / "meta.properties").write_bytes((golden("kafka") / "final" / "meta.properties").read_bytes())
+
+    async def run() -> None:
+        one = Neighbour(tmp_path, Unconditional(SystemClock()), tmp_path / "data", 1, "127.0.0.1:1", "*")
+        one.tierer.state.bucket = replace(one.bucket, url="s3://old/")
+        with pytest.raises(StartRefused, match="no conditional writes"):
+            await one.tierer.enter()
+        assert not list(one.store.list(""))
+        await one.close()
+
+    asyncio.run(run())

@@ -20,6 +20,7 @@ from kit.deeds import DEEDS, LONG, SHORT, choose
 from kit.mined import BROKER, MINE, Mine, hit_file
 from kit.reckoning import Reckoning
 from kit.streams import Follower, Ledger, Writer
+from kit.tiers import until
 from tierd.base.errors import TierdError
 from tierd.cli.client import ask
 
@@ -130,7 +131,7 @@ class Rounds:
             if deed == "delete":
                 self.create(topic)
                 traffic.produce_confluent(self.daemon.address, topic, self._gone(topic))
-                self.verb("copy", wait=True, roll=True)
+                until("the tierer is back and copies it", lambda: self.verb("copy", wait=True, roll=True))
             mine = Mine(role=mine.role, step=mine.step, nth=nth, after=mine.after, victims=mine.victims)
             mine.lay(self.mine)
             if self._drive(deed, topic):
@@ -190,12 +191,13 @@ class Rounds:
         self._pause.wait(1)  # what begins with the listener belongs to the start, too
         return hit_file(self.mine).exists()
 
-    def verb(self, do: str, **facts: object) -> None:
-        """What `tierd copy` and `tierd evict` ask for; tierd may end before it answers."""
+    def verb(self, do: str, **facts: object) -> bool:
+        """What `tierd copy` and `tierd evict` ask for; whether it is done: tierd may end before it answers."""
         try:
-            ask(self.place / "data.tierd" / "control.sock", do, **facts)
+            return ask(self.place / "data.tierd" / "control.sock", do, **facts).exit == 0
         except (TierdError, OSError):
             self._pause.wait(0.05)
+            return False
 
     def _try(self, work: Callable[[], None]) -> None:
         """*work* whose answer may be lost with the broker."""

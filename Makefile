@@ -33,6 +33,8 @@ chaos: $(READY)
 
 bench: $(READY)
 	$(RUN) -m bench
+	$(RUN) -m bench.scale
+	$(RUN) -m bench.beside
 
 # ten million hostile requests into the parser, a million over sockets, from other dice than those of `make test`
 fuzz: $(READY)

@@ -1,15 +1,17 @@
 """What a tierd beside a Kafka broker costs: while nothing is written to very many partitions, and while much is to one.
 
-    python -m bench.beside [--partitions 5000] [--seconds 60] [--rounds 5] [--mib 1024]
+    python -m bench.beside [idle] [busy] [scan] [--partitions 5000] [--seconds 60] [--rounds 5] [--mib 1024]
 
-Both are measured with and without it, in turn. Its bucket is a directory on the same disk.
+Both are measured with and without it, in turn. Its bucket is a directory on the same disk. `scan` needs no Kafka.
 """
 
+import os
 import shutil
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from itertools import product
 from pathlib import Path
 
 import click
@@ -22,30 +24,61 @@ from bench.rows import batch_of
 from kit import kafka as kafka_kit
 from kit.tiers import until
 from kit.watching import Watcher, watching
+from tierd.base.clock import SystemClock
+from tierd.base.ids import Uuid
+from tierd.storage.metadata import encode_partition_metadata
+from tierd.storage.names import META_PROPERTIES, PARTITION_METADATA, Suffix, segment_file
+from tierd.tiering.watching.scan import SETTLED_MS, Look, scan
 
 ALONE, BESIDE = "Kafka alone", "with tierd beside it"
 SETTINGS = {"log.segment.bytes": str(64 * MIB), "log.segment.delete.delay.ms": "1000"}
 MANY = "many"
+TABLES = ("idle", "busy", "scan")
 
 
 @click.command()
+@click.argument("tables", metavar="[TABLE]...", nargs=-1, type=click.Choice(TABLES))
 @click.option("--partitions", default=5_000, show_default=True, help="Of the broker that nobody writes to.")
 @click.option("--seconds", default=60, show_default=True, help="How long each look at the idle ones takes.")
 @click.option("--rounds", default=5, show_default=True, help="Counted ones of the busy broker; one more comes before.")
 @click.option("--mib", default=1024, show_default=True, help="MiB written in each round.")
-def main(partitions: int, seconds: int, rounds: int, mib: int) -> None:
-    """Measure, print two tables; progress on stderr."""
-    others = Others()
-    place = Path(tempfile.mkdtemp(prefix="tierd-beside-"))
-    try:
-        with kafka_kit.running(place / "idle", SETTINGS, servers.KAFKA_JVM) as kafka:
-            idle = _idle(kafka, place / "idle-tierd", partitions, seconds)
-        with kafka_kit.running(place / "busy", SETTINGS, servers.KAFKA_JVM) as kafka:
-            busy = _busy(kafka, place / "busy-tierd", rounds, mib * MIB)
-    finally:
-        shutil.rmtree(place, ignore_errors=True)
-    click.echo(f"{servers.machine()}; others had {others.percent():.0f} % of the CPU.\n")
-    click.echo("\n".join([*idle, "", *busy]))
+@click.option("--files", default=1_000_000, show_default=True, help="In the log directory that is scanned.")
+def main(tables: Sequence[str], partitions: int, seconds: int, rounds: int, mib: int, files: int) -> None:
+    """Measure and print these TABLEs, all by default; progress on stderr."""
+    for table in tables or TABLES:
+        others = Others()
+        with tempfile.TemporaryDirectory(prefix="tierd-beside-") as folder:
+            place = Path(folder)
+            if table == "scan":
+                lines = _scan(place, partitions, files)
+            else:
+                with kafka_kit.running(place / "kafka", SETTINGS, servers.KAFKA_JVM) as kafka:
+                    home = place / "tierd"
+                    lines = (
+                        _idle(kafka, home, partitions, seconds)
+                        if table == "idle"
+                        else _busy(kafka, home, rounds, mib * MIB)
+                    )
+        click.echo("\n".join([f"{servers.machine()}; others had {others.percent():.0f} % of the CPU.", "", *lines, ""]))
+
+
+def _scan(log_dir: Path, partitions: int, files: int) -> list[str]:
+    """Names are all that a scan looks at: the files of a partition are links to one."""
+    suffixes = (Suffix.LOG, Suffix.INDEX, Suffix.TIME_INDEX, Suffix.SNAPSHOT)
+    (log_dir / META_PROPERTIES).touch()
+    for number in range(partitions):
+        folder = log_dir / f"{MANY}-{number}"
+        folder.mkdir()
+        (one := folder / PARTITION_METADATA).write_bytes(encode_partition_metadata(Uuid(b"m" * 16)))
+        for base, suffix in product(range(files // partitions // len(suffixes)), suffixes):
+            os.link(one, f"{folder}/{segment_file(base, suffix)}")
+    look, lines = Look(), [f"| scan of {files:,} files | segments found | CPU s |", "| --- | --- | --- |"]
+    for name in ("the first", "each later one"):
+        begun_s = time.process_time()
+        look = scan(look, [log_dir], wanted=lambda _: True, now_ms=SystemClock().now_ms() + 2 * SETTLED_MS)
+        found = sum(len(replica.bases) for replica in look.replicas.by_id.values())
+        lines.append(f"| {name} | {found:,} | {time.process_time() - begun_s:.2f} |")
+    return lines
 
 
 @contextmanager

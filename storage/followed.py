@@ -34,6 +34,7 @@ from tierd.storage.timelookup import Search
 from tierd.storage.view import EMPTY_SLICE, AbortedTxn, FollowedPartition, LogSlice, TimestampOffset
 
 READ_ONLY = "Kafka writes this partition, and here it is only read: produce to Kafka itself"
+_NO_END = 2**63 - 1
 _LOOKS = 3
 """Files may go, or be replaced, while they are looked at: so many times they are looked for."""
 
@@ -141,7 +142,8 @@ class FollowedLog(Log):
         self.log_start = bucket.log_start
         self.local_start = max(self.local_start, self.log_start)
         latest = max((entry.epoch for entry in bucket.epochs[-1:]), default=-1)
-        self.leader_epoch = latest if files is None else max(latest, files.leader_epoch)
+        # Never back: a client would take what it has read in a later epoch for cut off (KIP-320).
+        self.leader_epoch = max(self.leader_epoch, latest, -1 if files is None else files.leader_epoch)
         self._epochs_known = False
 
     def _show(self) -> None:
@@ -313,7 +315,10 @@ class FollowedLog(Log):
         return super().epoch_at(offset)
 
     def epoch_end(self, epoch: int) -> tuple[int, int] | None:
+        """Without a replica the last known epoch may go on elsewhere: no reader is told that it has read too far."""
         self._know_epochs()
+        if self._files is None and all(known.epoch <= epoch for known in self.epochs):
+            return epoch, _NO_END
         return super().epoch_end(epoch)
 
     def _know_epochs(self) -> None:

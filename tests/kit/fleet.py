@@ -19,7 +19,7 @@ BROKERS = {
     "log.segment.delete.delay.ms": "1000",
     "log.flush.offset.checkpoint.interval.ms": "1000",
 }
-TIERDS = {"remote.head.interval.ms": "200ms", "watch.rescan.interval.ms": "1s", "remote.refresh.interval.ms": "1s"}
+TIERDS = {"remote.head.interval.ms": "1s", "watch.rescan.interval.ms": "1s", "remote.refresh.interval.ms": "2s"}
 
 
 @dataclass(frozen=True, slots=True)

@@ -159,10 +159,12 @@ def test_what_the_leaders_tierd_has_missed_comes_from_a_followers(tmp_path: Path
         async with neighbours(tmp_path, cluster, "missed") as found:
             sent = fill(cluster, "missed", 0, 60)
             await archive(found)
-            sent += fill(cluster, "missed", len(sent), 200)
+            for leader in (2, 1):  # of the epoch in between no head ever hears
+                cluster.lead("missed", 0, leader)
+                sent += fill(cluster, "missed", len(sent), 100)
             await pin(found[2])
             await pin(found[3])
-            forget(cluster, "missed", 160)
+            forget(cluster, "missed", 180)
             await again_until(found[1].round, lambda: found[1].survey.look()[part.topic_id].partitions[0].awaited)
             await archive(found)
             sent += fill(cluster, "missed", len(sent), 60)  # the leader's next head keeps what was filled in

@@ -104,6 +104,8 @@ class OffsetForLeaderEpoch:
         if known >= 0 and known != latest:
             code = ErrorCode.FENCED_LEADER_EPOCH if known < latest else ErrorCode.UNKNOWN_LEADER_EPOCH
             return _epoch_row(asked.partition, code)
+        if asked.leader_epoch > latest and partition.log.may_lag:
+            return _epoch_row(asked.partition, ErrorCode.UNKNOWN_LEADER_EPOCH)
         return _epoch_row(asked.partition, ErrorCode.NONE, *_end(partition, asked.leader_epoch))
 
 

@@ -3,6 +3,7 @@
 import os
 import shutil
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -247,6 +248,15 @@ def test_leader_epochs_are_the_replicas_and_before_them_the_buckets(beside: Besi
     assert beside.log.epochs == beside.writer.epochs
     assert beside.log.epoch_end(0) == (0, 6)
     assert beside.log.epoch_at(3) == 0
+
+
+def test_losing_its_replica_looks_to_no_reader_as_if_the_log_were_cut(beside: Beside) -> None:
+    fill(beside.writer, 3)
+    beside.bucket_has(2)
+    beside.log.follow(replace(beside.partition(), leader_epoch=19))
+    beside.log.follow(None)
+    assert beside.log.leader_epoch == 19
+    assert beside.log.epoch_end(19) == (19, 2**63 - 1)
 
 
 def test_a_wrong_index_is_made_again_in_memory_alone(beside: Beside) -> None:

@@ -56,10 +56,8 @@ class WatchState(TierState):
         term = self.led.get(part)
         if term is None or self._is_foreign(term, old):
             raise ClaimLost("somebody else has written its head")
-        first = term.lineage[0]  # Kafka forgets the epochs below its log start
-        earlier = [one for one in (old.lineage if old else ()) if one.start < first.start and one.epoch <= first.epoch]
-        later = term.lineage[1:] if earlier and earlier[-1].epoch == first.epoch else term.lineage
-        return replace(new, lineage=(*earlier, *later), begun_at=old.begun_at if old else new.log_start)
+        # Not joined to the old head's: leaders between the two may have written none, and their epochs are forgotten.
+        return replace(new, lineage=term.lineage, begun_at=old.begun_at if old else new.log_start)
 
     def notice(self, part: PartitionId, head: Head | None) -> None:
         """A look at the bucket has shown *head*, perhaps long ago: the next write finds out whether it is news."""

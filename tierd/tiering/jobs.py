@@ -47,6 +47,8 @@ class Jobs:
         """The scheduler cancels what runs when it is shut down, and would log that as a failure."""
 
         async def run() -> None:
+            if self._stopping():
+                return  # it was due in the turn of the loop in which the catalog was closed
             try:
                 await job()
             except asyncio.CancelledError:

@@ -208,7 +208,7 @@ def test_parts_are_cut_wherever_they_are_full(tmp_path: Path) -> None:
         await bench.open(who())
         for part_bytes in (100_000, 64 * MIB):
             row = Copier(
-                replace(bench.tierer.copying._tries.parts(), buffers=PartBuffers(part_bytes)), OWNER, view, segment
+                replace(bench.tierer.copying.tries.parts(), buffers=PartBuffers(part_bytes)), OWNER, view, segment
             ).run()
             remote = row.remote
             assert remote.stored_bytes is not None
@@ -232,7 +232,7 @@ def test_a_rotten_segment_is_not_committed(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         await bench.open(who())
         with pytest.raises(CorruptFile):
-            Copier(bench.tierer.copying._tries.parts(), OWNER, view, segment).run()
+            Copier(bench.tierer.copying.tries.parts(), OWNER, view, segment).run()
         assert not [key for key in bench.objects() if key.endswith(".rsm-manifest")]
 
     drive(tmp_path, work, ZSTD)

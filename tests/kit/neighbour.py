@@ -18,6 +18,7 @@ from tierd.tiering.archive.survey import Survey
 from tierd.tiering.catalog import Catalog
 from tierd.tiering.lifecycle import CopyState
 from tierd.tiering.options import TiererOptions
+from tierd.tiering.verbs import Outcome
 from tierd.tiering.watching.beside import beside
 from tierd.tiering.watching.options import WatchOptions
 from tierd.tiering.watching.tierer import WatchTierer
@@ -70,9 +71,8 @@ class Neighbour:
         """Look, copy all that may be copied, and let go of what the bucket has."""
         tierer = self.tierer
         await tierer.following.look()
-        while tierer.copying.under_way or any(tierer.copying.plan(part).segments for part in tierer.state.views):
-            await asyncio.sleep(0.01)
-        await tierer.publisher.tick()
+        copied = await tierer.verbs.copy(wait=True, timeout_ms=None, report=lambda _: None)
+        assert copied.outcome in (Outcome.DONE, Outcome.PINNED), copied
         await asyncio.to_thread(self.survey.look, by_heads=True)
         await tierer.following.filling.look()
         await tierer.following.look()

@@ -15,8 +15,8 @@ class DirectoryLock:
 
     def __init__(self, directory: Path) -> None:
         """Raises StartRefused when another process holds it; OSError when the directory cannot be used."""
-        path = directory / LOCK
-        self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+        self._path = directory / LOCK
+        self._fd = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
         try:
             fcntl.lockf(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
@@ -26,6 +26,14 @@ class DirectoryLock:
             raise StartRefused(
                 f"{directory} is in use: another tierd or a Kafka broker holds {LOCK}; stop it or use another directory"
             ) from error
+
+    @property
+    def is_in_place(self) -> bool:
+        """False once the directory was removed, unmounted or replaced, or its disk has failed."""
+        try:
+            return os.path.samestat(os.fstat(self._fd), os.stat(self._path))
+        except OSError:
+            return False
 
     def release(self) -> None:
         if self._fd >= 0:

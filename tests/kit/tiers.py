@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from pathlib import Path
 from threading import Event
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import pytest
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
@@ -24,6 +24,13 @@ RECORD_BYTES = 10_000
 PER_MIB = MIB // RECORD_BYTES
 _PAUSE_S = 0.05
 _WAIT_S = 60
+
+
+class Broker(Protocol):
+    """A tierd or a Kafka."""
+
+    @property
+    def address(self) -> str: ...
 
 
 def until(what: str, look: Callable[[], Answer | None], *, timeout_s: float = _WAIT_S) -> Answer:
@@ -77,14 +84,14 @@ def refused(daemon: Daemon) -> str:
     return caught.value.said
 
 
-def create(daemon: Daemon, topic: str, **config: str) -> None:
+def create(daemon: Broker, topic: str, **config: str) -> None:
     """With one partition; names of settings with _ for each dot."""
     new = NewTopic(topic, 1, 1, config={name.replace("_", "."): value for name, value in config.items()})
     admin = _admin(daemon)
     admin.create_topics([new])[topic].result(60)
 
 
-def alter(daemon: Daemon, topic: str, **config: str) -> None:
+def alter(daemon: Broker, topic: str, **config: str) -> None:
     entries = [
         ConfigEntry(name.replace("_", "."), value, incremental_operation=AlterConfigOpType.SET)
         for name, value in config.items()
@@ -103,7 +110,7 @@ def topics(daemon: Daemon) -> set[str]:
     return set(_admin(daemon).list_topics(timeout=60).topics)
 
 
-def _admin(daemon: Daemon) -> AdminClient:
+def _admin(daemon: Broker) -> AdminClient:
     """To be held until the answer is there."""
     return AdminClient({"bootstrap.servers": daemon.address})
 

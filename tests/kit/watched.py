@@ -54,8 +54,8 @@ class Watched:
     def pins(self, disk: Disk | None = None, holder: Holder | None = None) -> Pins:
         """As a start has them."""
         disk = disk or PosixDisk()
-        pins = Pins(disk, holder or Links(disk), {self.log_dir: self.pin_dir})
-        pins.load()
+        pins = Pins(disk, holder or Links(disk))
+        pins.load(self.log_dir, self.pin_dir)
         return pins
 
     def rename(self, *bases: int) -> None:

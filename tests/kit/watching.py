@@ -1,7 +1,7 @@
 """`tierd serve --mode watch` beside one broker of a real Kafka."""
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -19,6 +19,8 @@ class Watcher(Daemon):
     """`data` only says where its log of lines lies; `state` must be given."""
 
     kafka_config: Path = field(default_factory=Path)
+    launcher: Sequence[str] = ()
+    """Words before `python`."""
 
     def start(self, *, timeout_s: float = START_S) -> "Watcher":
         super().start(timeout_s=timeout_s)
@@ -29,20 +31,27 @@ class Watcher(Daemon):
         assert self.remote is not None
         listen = self.address or f"127.0.0.1:{free_ports(1)[0]}"
         words = [sys.executable, *self.program, "serve", "--mode", "watch", "--kafka-config", str(self.kafka_config)]
-        return [*words, "--state", str(self.state), "--remote", self.remote, "--listen", listen, *self.extra]
+        return [*self.launcher, *words, *self.place, "--remote", self.remote, "--listen", listen, *self.extra]
 
     @property
     def place(self) -> list[str]:
         return ["--state", str(self.state)]
 
 
+def as_another_user(*capabilities: str) -> list[str]:
+    """A launcher for root. That user may read everything, as Python may lie anywhere, and write nothing of others."""
+    kept = ",".join(f"+{name}" for name in ("dac_read_search", *capabilities))
+    return ["setpriv", "--reuid=4242", "--regid=4242", "--clear-groups", f"--inh-caps={kept}", f"--ambient-caps={kept}"]
+
+
 @contextmanager
-def watching(kafka: Kafka, home: Path) -> Iterator[Watcher]:
-    """With a directory as its bucket."""
-    (home / "bucket").mkdir(parents=True)
+def watching(kafka: Kafka, home: Path, *sets: str, launcher: Sequence[str] = ()) -> Iterator[Watcher]:
+    """With a directory as its bucket; *sets* are KEY=VALUE."""
+    (home / "bucket").mkdir(parents=True, exist_ok=True)
+    extra = [f"--set={one}" for one in ("remote.refresh.interval.ms=1s", "remote.head.interval.ms=1s", *sets)]
     started = Watcher(
-        home / "tierd", f"file:{home / 'bucket'}", home / "state", ["--set", "remote.refresh.interval.ms=1s"],
-        kafka_config=kafka.configuration,
+        home / "tierd", f"file:{home / 'bucket'}", home / "state", extra,
+        kafka_config=kafka.configuration, launcher=launcher,
     )  # fmt: skip
     try:
         yield started.start()

@@ -47,7 +47,8 @@ class Watcher:
         self.data, disk = kafka.data, PosixDisk()
         pin_dir = kafka.home / "pins"
         assert why_no_links(disk, self.data, pin_dir) is None
-        self.pins = Pins(disk, Links(disk), {self.data: pin_dir})
+        self.pins = Pins(disk, Links(disk))
+        self.pins.load(self.data, pin_dir)
         self.seen = Look()
 
     def look(self) -> None:

@@ -77,7 +77,8 @@ def forget(cluster: Cluster, topic: str, below: int) -> None:
     """Kafka's retention deletes these offsets everywhere."""
 
     def is_gone() -> bool:
-        logs = (path for node in cluster.nodes.values() for path in (node.data / f"{topic}-0").glob("*.log*"))
+        running = (node for node in cluster.nodes.values() if node.is_running)
+        logs = (path for node in running for path in (node.data / f"{topic}-0").glob("*.log*"))
         return all(int(path.name[:20]) >= below for path in logs)
 
     cluster.alter(topic, retention_bytes=30_000)
@@ -286,5 +287,31 @@ def test_what_an_unclean_election_drops_leaves_the_archive(tmp_path: Path, clust
             sent += fill(cluster, "unclean", len(sent), 60)
             await archive(found)
             must_have(found[3], part, sent)
+
+    asyncio.run(run())
+
+
+@pytest.mark.full
+def test_pins_that_kafka_has_deleted_follow_an_unclean_election(tmp_path: Path, cluster: Cluster) -> None:
+    part = PartitionId(cluster.create("undone", min_insync_replicas=1, **SMALL), 0)
+    cluster.reassign("undone", 0, [1, 2])
+    cluster.lead("undone", 0, 1)
+
+    async def run() -> None:
+        async with neighbours(tmp_path, cluster, "undone") as found:
+            sent = fill(cluster, "undone", 0, 61)
+            cluster.nodes[2].stop()
+            fill(cluster, "undone", 5_000, 150)
+            await pin(found[1])
+            forget(cluster, "undone", 130)
+            cluster.nodes[1].kill()
+            cluster.nodes[2].start()
+            assert cluster.elect_unclean("undone", 0).leader == 2
+            sent += fill(cluster, "undone", len(sent), 200)
+            cluster.nodes[1].start()
+            until("it has begun anew", lambda: cluster.is_whole("undone"), timeout_s=START_S)
+            cluster.lead("undone", 0, 1)
+            await archive({1: found[1]})
+            must_have(found[1], part, sent)
 
     asyncio.run(run())

@@ -13,6 +13,7 @@ from tierd.broker.ports import RemoteTier
 from tierd.broker.problems import problems
 from tierd.config.resolve import LOCAL_ONLY_TOPICS
 from tierd.remote.view import RemotePartition, RemoteStatus, Waiting
+from tierd.storage.followed import FollowedLog
 
 NO_BUCKET = Waiting("untiered", "tierd runs without a bucket")
 NOT_TIERED = Waiting("untiered", "remote.storage.enable is false")
@@ -116,7 +117,7 @@ def _row(
         "log_end": logged.log_end,
         "open_transaction": logged.pinned_by,
         "gaps": [list(gap) for gap in _gaps(partition)],
-        "local_bytes": logged.size_bytes,
+        "local_bytes": None if isinstance(logged, FollowedLog) else logged.size_bytes,  # Kafka's: not looked at
         "remote_bytes": _remote_bytes(remote, has_tier and partition.tiered),
         "unpublished_log_start": partition.unpublished_start,
         "oldest_uncopied_ms": None if tierer is None else tierer.oldest_uncopied_ms,

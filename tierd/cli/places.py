@@ -10,15 +10,16 @@ from tierd.config.load import Options, load
 from tierd.config.model import Settings
 
 Verb = Callable[..., Any]
+PLACE = click.Path(path_type=Path, readable=False)
+"""Whoever opens it says when that fails: click would ask access(2), which knows nothing of capabilities."""
 
 
 def place_options(verb: Verb) -> Verb:
     """--data, --state and -c; the verb gets them as `data`, `state` and `config`."""
-    path = click.Path(path_type=Path)
     for option in (
-        click.option("--state", metavar="DIR", type=path, help="State directory; by default <data>.tierd."),
-        click.option("--data", metavar="DIR", type=path, multiple=True, help="Data directory; may be repeated."),
-        click.option("-c", "--config", metavar="FILE", type=path, help="tierd.toml."),
+        click.option("--state", metavar="DIR", type=PLACE, help="State directory; by default <data>.tierd."),
+        click.option("--data", metavar="DIR", type=PLACE, multiple=True, help="Data directory; may be repeated."),
+        click.option("-c", "--config", metavar="FILE", type=PLACE, help="tierd.toml."),
     ):
         verb = option(verb)
     return verb

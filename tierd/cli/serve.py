@@ -7,7 +7,7 @@ from pathlib import Path
 import click
 
 from tierd.base import logs
-from tierd.cli.places import place_options
+from tierd.cli.places import PLACE, place_options
 from tierd.config.explain import cautions, explain
 from tierd.config.load import Options, load
 from tierd.config.model import ARCHIVE, OWN, WATCH, Settings
@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
     "--lost",
     metavar="DIR",
     multiple=True,
-    type=click.Path(path_type=Path),
+    type=PLACE,
     help="This data directory is gone for good: its partitions begin again from what the bucket has, or empty.",
 )
 @click.option(
@@ -45,7 +45,7 @@ log = logging.getLogger(__name__)
 @click.option(
     "--kafka-config",
     metavar="FILE",
-    type=click.Path(path_type=Path),
+    type=PLACE,
     help="With --mode watch: the broker's server.properties; has its log directories, node id and address.",
 )
 @click.option("--node-id", metavar="N", type=int, help="Id of this node; with --mode watch the broker's.")

@@ -8,7 +8,7 @@ import pytest
 
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.storage.view import SegmentView
-from tierd.tiering.watching.backlog import Pace, backlog
+from tierd.tiering.watching.backlog import Behind, Pace, backlog
 from tierd.tiering.watching.ends import EndsBook
 from tierd.tiering.watching.known import Known
 from tierd.tiering.watching.telling import Telling, followed
@@ -112,16 +112,12 @@ def test_how_long_a_backlog_takes_is_said_topic_by_topic() -> None:
     for second in range(0, 900, 10):
         pace.note(second * 1000, 0 if second < 600 else (second - 600) * 2_000)
     assert pace.bytes_s == pytest.approx(2_000, rel=0.1)
-    segments = [
-        SegmentView(base=at, next_base=at + 1, size_bytes=600_000, largest_timestamp_ms=None, append_ms=0)
-        for at in range(4)
-    ]
-    waiting = [("orders", segments[0]), ("clicks", segments[1]), ("orders", segments[2]), ("orders", segments[3])]
+    waiting = [Behind("orders", 0, [600_000] * 3), Behind("orders", 600_000, []), Behind("clicks", 0, [600_000])]
     assert list(backlog(waiting, 2_000)) == [
-        "clicks: 1 segments with 600000 bytes wait; with all others they take about 20 min",
-        "orders: 3 segments with 1800000 bytes wait; with all others they take about 20 min",
+        "clicks: 0 % archived, 1 segments with 600000 bytes wait; about 10 min to go",
+        "orders: 25 % archived, 3 segments with 1800000 bytes wait; about 20 min to go",
     ]
     assert list(backlog(waiting, 100_000)) == []
-    assert list(backlog(waiting[:1], 0)) == [
-        "orders: 1 segments with 600000 bytes wait; nothing has been copied lately"
+    assert list(backlog(waiting[1:], 0)) == [
+        "clicks: 0 % archived, 1 segments with 600000 bytes wait; nothing has been copied lately"
     ]

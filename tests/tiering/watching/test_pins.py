@@ -10,6 +10,7 @@ import pytest
 
 from kit.watched import PART, Watched, bases_of, stock_of
 from tierd.base.ids import Uuid
+from tierd.storage.batch import walk
 from tierd.storage.disk import PosixDisk
 from tierd.storage.metadata import encode_partition_metadata
 from tierd.storage.names import index_file, log_file, snapshot_file
@@ -250,3 +251,18 @@ def test_stable_pins_go_when_an_election_has_dropped_their_records(watched: Watc
     (watched.directory / "leader-epoch-checkpoint").write_text(f"0\n1\n99 {replica.bases[2]}\n")
     pins.pin(replace(replica, bases=replica.bases[:3]))
     assert bases_of(pins) == list(replica.bases[:2])
+
+
+def test_a_pin_inside_which_the_replica_began_anew_keeps_what_the_election_has_left(watched: Watched) -> None:
+    pins, replica = watched.pins(), watched.look()
+    pins.pin(replica, stable_to=replica.bases[-1])
+    torn = replica.bases[1]
+    (whole,) = contents(replica.directory, torn)
+    position, first_dead = list(walk(whole))[2]
+    watched.delete(*replica.bases)
+    (watched.directory / log_file(first_dead.base_offset)).touch()
+    (watched.directory / "leader-epoch-checkpoint").write_text(f"0\n1\n99 {first_dead.base_offset}\n")
+    pins.pin(watched.look())
+    for stock in (stock_of(pins), stock_of(watched.pins())):
+        assert stock.stable.spans == [(0, torn), (torn, first_dead.base_offset)]
+        assert contents(stock.directory, torn) == [whole[:position]]

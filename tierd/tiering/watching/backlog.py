@@ -1,10 +1,10 @@
 """How long it takes until what waits is in the bucket, topic by topic: by how fast copies have gone lately."""
 
 from collections import defaultdict, deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-
-from tierd.storage.view import SegmentView
+from itertools import accumulate, zip_longest
+from typing import NamedTuple
 
 _LATELY_MS = 300_000
 _WORTH_S = 60
@@ -32,20 +32,37 @@ class Pace:
         return (last - first) * 1000 / max(1, last_ms - first_ms)
 
 
-def backlog(waiting: Iterable[tuple[str, SegmentView]], bytes_s: float) -> Iterator[str]:
-    """A sentence for each topic that has more *waiting* than goes in a minute; all topics share the way."""
-    found: defaultdict[str, list[int]] = defaultdict(list)
-    for topic, segment in waiting:
-        found[topic].append(segment.size_bytes)
-    total_s = sum(map(sum, found.values())) / bytes_s if bytes_s else None
-    if total_s is not None and total_s < _WORTH_S:
-        return
-    for topic, sizes in sorted(found.items()):
-        wait = f"{topic}: {len(sizes)} segments with {sum(sizes)} bytes wait"
-        if total_s is None:
-            yield f"{wait}; nothing has been copied lately"
-        else:
-            yield f"{wait}; with all others they take about {_duration(total_s)}"
+class Behind(NamedTuple):
+    """One partition."""
+
+    topic: str
+    copied_bytes: int
+    waiting_bytes: Sequence[int]
+    """Of each segment, the oldest first."""
+
+
+def backlog(partitions: Sequence[Behind], bytes_s: float) -> Iterator[str]:
+    """A sentence for each topic that needs more than a minute.
+
+    Partitions take turns, a segment each: a topic is done with the turn in which its longest queue is.
+    """
+    turns = zip_longest(*(one.waiting_bytes for one in partitions if one.waiting_bytes), fillvalue=0)
+    until_bytes = list(accumulate(map(sum, turns), initial=0))
+    topics: defaultdict[str, list[Behind]] = defaultdict(list)
+    for one in partitions:
+        topics[one.topic].append(one)
+    for topic, own in sorted(topics.items()):
+        ahead_bytes = until_bytes[max(len(one.waiting_bytes) for one in own)]
+        if ahead_bytes > _WORTH_S * bytes_s:
+            end = f"about {_duration(ahead_bytes / bytes_s)} to go" if bytes_s else "nothing has been copied lately"
+            yield f"{topic}: {_progress(own)}; {end}"
+
+
+def _progress(partitions: Sequence[Behind]) -> str:
+    copied_bytes = sum(one.copied_bytes for one in partitions)
+    waiting = [size for one in partitions for size in one.waiting_bytes]
+    percent = 100 * copied_bytes // max(1, copied_bytes + sum(waiting))
+    return f"{percent} % archived, {len(waiting)} segments with {sum(waiting)} bytes wait"
 
 
 def _duration(seconds: float) -> str:

@@ -51,6 +51,25 @@ def cut_out(disk: Disk, source: Path, folder: Path, segment: SegmentView, start:
     )
 
 
+def shorten(disk: Disk, folder: Path, segment: SegmentView, stop: int) -> None:
+    """Put what *segment* has below offset *stop* in its place in *folder*, durably; the log last, so that it can be
+    done again after a crash. No file is written into: it may be Kafka's. Raises as `cut_out`, DiskFull."""
+    made = folder.with_name(f"{folder.name}{names.TMP}")
+    try:
+        cut_out(disk, folder, made, segment, segment.base, stop)
+        disk.set_mtime(made / names.log_file(segment.base), segment.append_ms)
+        files = (names.index_file, names.time_index_file, names.txn_index_file, names.log_file)
+        for name in (names.snapshot_file(stop), *(file(segment.base) for file in files)):
+            if (made / name).exists():
+                disk.fsync_file(made / name)
+                disk.replace(made / name, folder / name)
+            elif (folder / name).exists():
+                disk.unlink(folder / name)
+            disk.fsync_dir(folder)
+    finally:
+        shutil.rmtree(made, ignore_errors=True)
+
+
 def fetch_good_part(
     bucket: Bucket, disk: Disk, source: Path, folder: Path, torn: RemoteSegment, stop: int, before: RemoteSegment | None
 ) -> SegmentView:

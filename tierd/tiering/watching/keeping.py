@@ -13,6 +13,7 @@ from tierd.remote.heads import Gap, Head
 from tierd.tiering.watching.given_up import GivenUp
 from tierd.tiering.watching.holes import outdated_from
 from tierd.tiering.watching.known import Known
+from tierd.tiering.watching.log_dirs import LogDirs
 from tierd.tiering.watching.offline import read_epochs
 from tierd.tiering.watching.pins import OnlyHere, Pins, oldest
 from tierd.tiering.watching.scan import scan
@@ -32,7 +33,7 @@ class Keeping:
 
     state: WatchState
     known: Known
-    pins: Pins
+    log_dirs: LogDirs
     given_up: GivenUp
     max_bytes: int | None
     """Of what Kafka has deleted; the oldest is given up beyond that."""
@@ -48,10 +49,16 @@ class Keeping:
     _failures: dict[str, str] = field(default_factory=dict)
     _one: threading.Lock = field(default_factory=threading.Lock)
 
+    @property
+    def pins(self) -> Pins:
+        return self.log_dirs.pins
+
     def look(self, ends: Mapping[PartitionId, Ends]) -> None:
         """*ends* were known to be those of the replicas before this call: what it finds below them is stable."""
         with self._one:
             known, failures = self.known, dict[str, str]()
+            if self.log_dirs.renew():
+                self._all_ms = 0
             known.look = scan(known.look, self.pins.places, wanted=known.wants, now_ms=self.state.clock.now_ms())
             for replica in known.look.replicas.gone:
                 self.pins.left_behind(replica.id)
@@ -141,6 +148,7 @@ class Keeping:
     def notes(self) -> Iterator[str]:
         """What people should know, in sentences."""
         yield from (f"{what}: {why}" for what, why in self._failures.items())
+        yield from self.log_dirs.left_out.values()
         yield from (f"{path} cannot be looked at: {why}" for path, why in self.known.look.replicas.failed.items())
         if self._only_here:
             kept = f"{len(self._only_here)} segments that Kafka has deleted are kept until the bucket has them"

@@ -107,7 +107,7 @@ class Leading:
                 self._end(part)
                 continue
             folder = self.state.options.state_dir / CUTS / str(part)
-            self._shown[part] = Showing(self.state, self.pins.disk, self.pins, folder, replica, taken.torn)
+            self._shown[part] = Showing(self.state, self.pins, folder, replica, taken.torn)
             self._failing.well(part)
             log.info(
                 "partition is archived from here", extra={"partition": str(replica.name), "epoch": ends.leader_epoch}

@@ -4,6 +4,7 @@ A stable pin holds records that the cluster has acknowledged. Here it goes only 
 for a segment of its name that has them and more; whatever else Kafka does to its own files leaves it alone.
 """
 
+import logging
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -13,17 +14,21 @@ from pathlib import Path
 from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile, DiskFull
 from tierd.base.spans import Span, covers, runs
+from tierd.remote.manifest import EpochStart
 from tierd.storage import names
 from tierd.storage.folders import make_folder
 from tierd.storage.metadata import parse_partition_metadata
 from tierd.storage.names import Mark, Suffix
 from tierd.storage.view import SegmentView
 from tierd.tiering.watching.closed import last_record, look_at
+from tierd.tiering.watching.cuts import shorten
 from tierd.tiering.watching.holding import Holder
 from tierd.tiering.watching.holes import is_dead
 from tierd.tiering.watching.offline import read_epochs
 from tierd.tiering.watching.pin_files import log_bases, read_stable
 from tierd.tiering.watching.values import Replica, joined_from
+
+log = logging.getLogger(__name__)
 
 _BESIDE = (Suffix.INDEX, Suffix.TIME_INDEX, Suffix.TXN_INDEX)
 
@@ -37,6 +42,10 @@ class Pin:
     """Offset and leader epoch of its last record."""
     stable: bool = False
     """It was a part of the replica while that lay below the last stable offset."""
+
+    def is_dead(self, epochs: Sequence[EpochStart]) -> bool:
+        """Whether an election has dropped its last record."""
+        return self.last is not None and is_dead(epochs, *self.last)
 
     def confirmed(self, next_base: int) -> "Pin":
         return replace(self, view=replace(self.view, next_base=next_base), stable=True)
@@ -77,7 +86,9 @@ class Pinning:
         taken: list[int] = []
         failure = None
         try:
-            self._forget(self._void())
+            epochs = read_epochs(self.replica.directory) if self.pins else []
+            self._shorten(epochs)
+            self._forget(self._void(epochs))
             missing = self._missing(settled)
             if missing:
                 make_folder(self.disk, self.folder)
@@ -100,16 +111,27 @@ class Pinning:
         for base in bases:
             self.pins.pop(base, None)
 
-    def _void(self) -> list[int]:
-        epochs, closed = read_epochs(self.replica.directory) if self.pins else [], set(self.replica.bases[:-1])
+    def _shorten(self, epochs: Sequence[EpochStart]) -> None:
+        """A replica that an election has sent back below its own log start begins anew there, maybe inside a pin."""
+        start = self.replica.bases[0]
+        for base, pin in self.pins.items():
+            if pin.stable and base < start < pin.view.next_base and pin.is_dead(epochs) and self._is_still_there():
+                try:
+                    shorten(self.disk, self.folder, pin.view, start)
+                except CorruptFile as error:
+                    log.warning("a pinned segment has left the partition's history nobody knows where: %s", error)
+                else:
+                    self.pins[base] = _pin_of(self.folder, base).confirmed(start)
+
+    def _void(self, epochs: Sequence[EpochStart]) -> list[int]:
+        closed = set(self.replica.bases[:-1])
 
         def is_void(base: int, pin: Pin) -> bool:
+            if pin.stable:  # a link shares what a replica cuts off
+                return os.stat(self.folder / names.log_file(base)).st_size != pin.view.size_bytes or pin.is_dead(epochs)
             if base < self.replica.bases[0]:  # an empty one may be that with which a new replica began
-                return not pin.stable and not pin.view.size_bytes
-            if not pin.stable:
-                return base not in closed or self._is_rewritten(pin)
-            cut = os.stat(self.folder / names.log_file(base)).st_size != pin.view.size_bytes  # a link shares that
-            return cut or (pin.last is not None and is_dead(epochs, *pin.last))
+                return not pin.view.size_bytes
+            return base not in closed or self._is_rewritten(pin)
 
         found = [base for base, pin in self.pins.items() if is_void(base, pin)]
         return found if found and self._is_still_there() else []

@@ -75,7 +75,7 @@ class _Pinned:
             (one.next_base for one in stock.closed if one.base in stock.unsure and one.base >= stock.joined_from), None
         )
 
-    @cached_property
+    @property
     def stable(self) -> tuple[SegmentView, ...]:
         return self.stock.stable.closed
 
@@ -88,19 +88,25 @@ class _Pinned:
 class Pins:
     disk: Disk
     holder: Holder
-    places: Mapping[Path, Path]
-    """The pin directory of each log directory."""
+    places: dict[Path, Path] = field(default_factory=dict)
+    """The pin directory of each log directory that is loaded."""
     _parts: dict[PartitionId, _Pinned] = field(default_factory=dict)
 
-    def load(self) -> None:
-        """Take up what earlier runs have pinned: once, before anything else. Raises DiskFull, OSError."""
-        for topic in (topic for place in self.places.values() for topic in topics_in(place)):
+    def load(self, log_dir: Path, place: Path) -> None:
+        """Pin what *log_dir* has in *place*, and take up what is pinned there. Raises DiskFull, OSError."""
+        self.places[log_dir] = place
+        for topic in topics_in(place):
             drop_empty(self.disk, topic)
             for part, folder in parts_in(topic) if topic.exists() else ():
                 found = _Pinned(folder, pins_in(folder))
                 if part in self._parts:  # a move was cut short
                     found = self._carried(self._parts[part], found, self._parts[part].pins)
                 self._keep(part, found)
+
+    def abandon(self, log_dir: Path) -> None:
+        """Undo `load`; no file is touched."""
+        place = self.places.pop(log_dir)
+        self._parts = {part: one for part, one in self._parts.items() if not one.folder.is_relative_to(place)}
 
     @property
     def parts(self) -> tuple[PartitionId, ...]:

@@ -6,7 +6,6 @@ import shutil
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile
 from tierd.remote.errors import NotFound
 from tierd.storage.view import PartitionView, SegmentView
@@ -26,7 +25,6 @@ class Showing:
     """For as long as the broker leads it in one epoch. Loop thread only."""
 
     state: WatchState
-    disk: Disk
     pins: Pins
     folder: Path
     """For the part of a segment; what lies there is made anew."""
@@ -75,7 +73,7 @@ class Showing:
         """In a thread."""
         first, torn, made = across(stock.stable, copied_to), self.torn, None
         if first is not None:
-            made = cut_out(self.disk, stock.directory, self.folder, first, copied_to, first.next_base)
+            made = cut_out(self.pins.disk, stock.directory, self.folder, first, copied_to, first.next_base)
         elif torn is not None and self.replica.bases[0] > torn.segment.base:  # else the disk has, or will have, all
             made = self._good_part(torn)
         self.torn = None
@@ -86,7 +84,7 @@ class Showing:
         rows = state.catalog.segments(self.replica.id, CopyState.COPY_FINISHED)
         before = next((row.remote for row in rows if row.remote.next_base == torn.segment.base), None)
         try:
-            return fetch_good_part(state.bucket, self.disk, source, self.folder, torn.segment, torn.stop, before)
+            return fetch_good_part(state.bucket, self.pins.disk, source, self.folder, torn.segment, torn.stop, before)
         except (NotFound, CorruptFile) as error:
             log.error("what is good of a segment in the bucket is lost: %s", error)
             return None

@@ -28,7 +28,7 @@ from tierd.tiering.runs import Run
 from tierd.tiering.tierer import Tierer
 from tierd.tiering.untouched import Untouched
 from tierd.tiering.watching.asking import Asking
-from tierd.tiering.watching.backlog import Pace, backlog
+from tierd.tiering.watching.backlog import Behind, Pace, backlog
 from tierd.tiering.watching.beside import Beside
 from tierd.tiering.watching.bucket import enter
 from tierd.tiering.watching.filler import Filler
@@ -75,22 +75,23 @@ class WatchTierer(Tierer):
         )
         assert options.watch is not None
         self.state.node = options.node_id
-        self._beside = beside
         self._aside = ThreadPoolExecutor(_ASIDE, "watch")
         known, given_up = Known(options.node_id, options.watch.compacted, options.watch.wants), GivenUp(catalog)
         asking = Asking(known, beside.cluster, self._aside)
-        self.keeping = Keeping(self.state, known, beside.pins, given_up, options.watch.pin_max_bytes, survey.settled)
+        self.keeping = Keeping(
+            self.state, known, beside.log_dirs, given_up, options.watch.pin_max_bytes, survey.settled
+        )
         self.leading = Leading(
             self.state,
             known,
             asking.book.known,
-            beside.pins,
+            self.keeping.pins,
             self.keeping.is_checked,
             survey,
             self.publisher,
             self.copying,
         )
-        filling = Filling(self.state, known, beside.pins, given_up, survey, self._filler)
+        filling = Filling(self.state, known, self.keeping.pins, given_up, survey, self._filler)
         self.following = Following(known, self.keeping, asking, self.leading, filling)
         self.gaps = FleetGaps(self.state, self.copying, self.publisher, survey, self._filler)
         for row in catalog.partitions():  # others may have led them since
@@ -110,14 +111,15 @@ class WatchTierer(Tierer):
                 f"{state.bucket.url} has no conditional writes (If-Match, If-None-Match): the tierds of a cluster would"
                 " write over each other's heads. Use a server that has them"
             )
-        await state.blocking(lambda: enter(state.bucket, state.catalog, self._beside.cluster_id, state.clock.now_ms()))
+        cluster_id = self.keeping.log_dirs.cluster_id
+        await state.blocking(lambda: enter(state.bucket, state.catalog, cluster_id, state.clock.now_ms()))
         state.set_claim(Claim(state=ClaimState.HELD, epoch=0))
 
     async def follow(self) -> None:
         """Look again and again until it is cancelled. Raises what nobody expected."""
         assert self.state.options.watch is not None
         longest_s = self.state.options.watch.rescan_ms / 1000
-        hints = Hints(self._beside.log_dirs)
+        hints = Hints(self.keeping.pins.places)
         await hints.start()
         try:
             await self.following.run(lambda: hints.wait(longest_s), self._report)
@@ -170,8 +172,14 @@ class WatchTierer(Tierer):
             log.info("what this node does is not told: %s", error)
 
     def notes(self) -> list[str]:
-        views = self.state.views
-        waiting = [(view.name.topic, one) for part, view in views.items() for one in self.copying.uncopied(part)]
+        views, catalog = self.state.views, self.state.catalog
+        sizes = {part: [one.size_bytes for one in self.copying.uncopied(part)] for part in views}
+        late = {part.topic_id for part in views if sizes[part]}
+        waiting = [
+            Behind(view.name.topic, catalog.bytes_above(part, 0), sizes[part])
+            for part, view in views.items()
+            if part.topic_id in late
+        ]
         return [*self.following.notes(), *backlog(waiting, self._pace.bytes_s), *super().notes()]
 
     def _copied(self, part: PartitionId) -> None:

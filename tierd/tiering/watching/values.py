@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
@@ -22,7 +23,7 @@ class Replica:
     """Base offsets of files below these that Kafka has renamed and deletes within a minute, ascending."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Stock:
     """Closed segments of one partition that stay on this disk until the bucket has them, ascending."""
 
@@ -34,7 +35,7 @@ class Stock:
     joined_from: int = 0
     """From this offset on they lead without a hole to Kafka's log. What is unsure below it stays so."""
 
-    @property
+    @cached_property
     def stable(self) -> "Stock":
         return Stock(self.directory, tuple(one for one in self.closed if one.base not in self.unsure))
 

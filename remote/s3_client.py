@@ -1,12 +1,17 @@
 """A boto3 client set up for tierd: our own retries and checksums, no second pass over payloads."""
 
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
+from datetime import datetime
+from email.utils import parsedate_to_datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 import boto3
 import botocore.exceptions
+import botocore.session
+import botocore.utils
 from botocore.config import Config
 
 from tierd.base.errors import Usage
@@ -90,8 +95,11 @@ def make_client(options: S3Options) -> "S3Client":
         proxies=_proxies(options.proxy),
         s3={"addressing_style": _style(options), "payload_signing_enabled": False},
     )
+    core = botocore.session.get_session()
+    core.get_component("response_parser_factory").set_parser_defaults(timestamp_parser=parse_time)
     try:
         session = boto3.session.Session(
+            botocore_session=core,
             aws_access_key_id=options.access_key_id,
             aws_secret_access_key=options.secret_access_key,
             aws_session_token=options.session_token,
@@ -111,6 +119,14 @@ def make_client(options: S3Options) -> "S3Client":
     client.meta.events.register("before-call.s3.GetObject", _ask_for_checksum)
     client.meta.events.register("provide-client-params.s3", asked)
     return client
+
+
+def parse_time(text: Any) -> datetime:
+    """As botocore does it, whose parser of any form takes longer than all the rest of a LIST. Raises ValueError."""
+    if isinstance(text, str) and text.endswith(("Z", " GMT")):
+        with suppress(ValueError):  # not one of S3's two forms
+            return datetime.fromisoformat(text) if text.endswith("Z") else parsedate_to_datetime(text)
+    return botocore.utils.parse_timestamp(text)
 
 
 def _style(options: S3Options) -> Literal["auto", "virtual", "path"]:

@@ -118,16 +118,18 @@ class Watchdog:
             if self._thread is None:
                 self._thread = threading.Thread(target=self._run, name="watchdog", daemon=True)
                 self._thread.start()
-            elif len(self._watched) == 1:
-                self._changed.notify()
 
     def _run(self) -> None:
+        """No request wakes it: that would be a switch of threads for each piece of an answer."""
         pause_s = min(self.timeout_ms / _LOOKS / 1000, _LONGEST_PAUSE_S)
         with self._changed:
             while not self._closed:
-                self._changed.wait(pause_s if self._watched else None)
+                self._changed.wait(pause_s)
+                if not self._watched:
+                    break
                 for one in self._watched:
                     self.look(one)
+            self._thread = None
 
     def look(self, one: Watched) -> None:
         """End *one* when it hangs."""

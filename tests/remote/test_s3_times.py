@@ -1,0 +1,19 @@
+"""Times in S3's answers mean what botocore says that they mean."""
+
+import pytest
+from botocore.utils import parse_timestamp
+
+from tierd.remote.s3_client import parse_time
+
+FORMS = ["2026-02-03T04:05:06.789Z", "2026-02-03T04:05:06.123456789Z", "Tue, 03 Feb 2026 04:05:06 GMT"]
+ODD = ["2026-02-03 04:05:06 GMT", "2026-2-3T04:05:06Z", "2026-02-03T04:05:06+01:00", "1770091506"]
+
+
+@pytest.mark.parametrize("text", FORMS + ODD)
+def test_as_botocore(text: str) -> None:
+    assert parse_time(text) == parse_timestamp(text)
+
+
+def test_what_is_no_time_is_refused() -> None:
+    with pytest.raises(ValueError, match="timestamp"):
+        parse_time("soon GMT")

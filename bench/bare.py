@@ -1,9 +1,10 @@
 """The bare loops that bound what any server can do here: receive and append, and sendfile to one socket.
 
-`python -m bench.bare append FILE` / `send FILE` / `turns FILE` print their port and serve connections one by one.
+`python -m bench.bare append|keep|send|turns FILE` prints its port and serves connections one by one.
 Wire: append takes frames of <u32 length><bytes>, answers 8 bytes each; send takes <u64 position><u64 length>, answers
 <u64 length><bytes>. turns is send on an event loop that never waits, neither for the peer nor for a disk: what a server
-of many clients in Python must do at least.
+of many clients in Python must do at least. keep is append with what a log owes its records: a CRC-32C of each batch,
+and an fsync of each segment in a thread.
 """
 
 import asyncio
@@ -12,13 +13,22 @@ import socket
 import struct
 import subprocess
 import sys
+import tempfile
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from itertools import chain, islice
 from pathlib import Path
 
+from crc32c import crc32c
+
+from bench.rawclient import next_offset
 from tierd.broker.sending import TURN_BYTES, resident_until
 
 _LENGTH = struct.Struct(">I")
 _RANGE = struct.Struct(">QQ")
 _SIZE = struct.Struct(">Q")
+_SEGMENT_BYTES = 64 << 20
+_FLUSHER = ThreadPoolExecutor(1)
 
 
 def _receive(sock: socket.socket, into: memoryview) -> bool:
@@ -30,13 +40,31 @@ def _receive(sock: socket.socket, into: memoryview) -> bool:
     return True
 
 
-def append(sock: socket.socket, fd: int) -> None:
+def _frames(sock: socket.socket) -> Iterator[memoryview]:
+    """Each is answered when the next one is asked for."""
     buffer = memoryview(bytearray(8 << 20))
     while _receive(sock, buffer[:4]):
         size = _LENGTH.unpack_from(buffer)[0]
         _receive(sock, buffer[:size])
-        os.write(fd, buffer[:size])
+        yield buffer[:size]
         sock.sendall(_SIZE.pack(size))
+
+
+def append(sock: socket.socket, fd: int) -> None:
+    for frame in _frames(sock):
+        os.write(fd, frame)
+
+
+def keep(sock: socket.socket, fd: int) -> None:
+    """In segments beside the file, so that none is written to while it is flushed."""
+    path, frames = os.readlink(f"/proc/self/fd/{fd}"), _frames(sock)
+    for first in frames:
+        segment, _ = tempfile.mkstemp(prefix=path)
+        for frame in chain([first], islice(frames, _SEGMENT_BYTES // len(first))):
+            crc32c(frame)
+            os.write(segment, frame)
+        _FLUSHER.submit(os.fsync, segment)
+        _FLUSHER.submit(os.close, segment)
 
 
 def send(sock: socket.socket, fd: int) -> None:
@@ -95,7 +123,7 @@ def turns(sock: socket.socket, fd: int) -> None:
     asyncio.run(run())
 
 
-_SERVE = {"append": append, "send": send, "turns": turns}
+_SERVE = {"append": append, "keep": keep, "send": send, "turns": turns}
 
 
 def serve(kind: str, path: str) -> None:
@@ -132,6 +160,7 @@ class Bare:
         return count * len(piece)
 
     def read(self, file_bytes: int, piece_bytes: int, total_bytes: int) -> int:
+        """Whole batches, each of which is looked at as `rawclient.Fetcher` must."""
         buffer, got, position = memoryview(bytearray(piece_bytes)), 0, 0
         with socket.create_connection(("127.0.0.1", self.port)) as sock:
             while got < total_bytes:
@@ -140,6 +169,7 @@ class Bare:
                 sock.sendall(_RANGE.pack(position, piece_bytes))
                 _receive(sock, buffer[:8])
                 _receive(sock, buffer[:piece_bytes])
+                next_offset(buffer, 0, piece_bytes, 0)
                 got, position = got + piece_bytes, position + piece_bytes
         return got
 

@@ -1,7 +1,8 @@
 """The bare upload: boto3 puts files into a bucket in parts of 16 MiB, two in flight, and checks nothing.
 
 `python -m bench.bare_put ENDPOINT FILE...` prints "ready"; for each line on stdin, the name of a bucket, it uploads
-all files and prints "done".
+all files and prints "done". With `--checked` before the files it does what the bucket's format asks of anybody: two
+passes of CRC-32C (the batches' and the object's), and two small objects more for each file.
 """
 
 import os
@@ -12,18 +13,22 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+from crc32c import crc32c
+
 from bench.measure import MIB
 from kit import weed
 from tierd.remote.s3_client import S3Options, make_client
 
 PART_BYTES = 16 * MIB
 IN_FLIGHT = 2
+CHECKED = "--checked"
 
 
 class Uploads:
     """Part by part, over the ends of files."""
 
-    def __init__(self, endpoint: str) -> None:
+    def __init__(self, endpoint: str, *, checked: bool) -> None:
+        self._checked = checked
         self.client = make_client(bare_options(endpoint))
         self._threads = ThreadPoolExecutor(IN_FLIGHT)
 
@@ -35,6 +40,8 @@ class Uploads:
             self.client.complete_multipart_upload(
                 Bucket=bucket, Key=key, UploadId=upload_id, MultipartUpload={"Parts": mine}
             )
+            for suffix in (".indexes", ".rsm-manifest") if self._checked else ():
+                self.client.put_object(Bucket=bucket, Key=key + suffix, Body=bytes(1000))
 
     def _begin(self, bucket: str, file: str) -> list[tuple[dict[str, Any], str, int]]:
         key = Path(file).name
@@ -46,6 +53,9 @@ class Uploads:
         fd = os.open(file, os.O_RDONLY)
         body = os.pread(fd, PART_BYTES, position)
         os.close(fd)
+        for at in range(0, len(body), MIB) if self._checked else ():
+            step = memoryview(body)[at : at + MIB]
+            crc32c(step, crc32c(step))
         number = position // PART_BYTES + 1
         return {"PartNumber": number, "ETag": self.client.upload_part(**where, PartNumber=number, Body=body)["ETag"]}
 
@@ -59,8 +69,8 @@ def bare_options(endpoint: str) -> S3Options:
 class BarePut:
     """The same in a process of its own."""
 
-    def __init__(self, endpoint: str, files: Sequence[Path]) -> None:
-        command = [sys.executable, "-m", "bench.bare_put", endpoint, *map(str, files)]
+    def __init__(self, endpoint: str, files: Sequence[Path], *options: str) -> None:
+        command = [sys.executable, "-m", "bench.bare_put", endpoint, *options, *map(str, files)]
         self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         self.pid = self._process.pid
         self.moved_bytes = sum(file.stat().st_size for file in files)
@@ -82,8 +92,8 @@ class BarePut:
 
 
 def main() -> None:
-    endpoint, *files = sys.argv[1:]
-    uploads = Uploads(endpoint)
+    endpoint, *files = (word for word in sys.argv[1:] if word != CHECKED)
+    uploads = Uploads(endpoint, checked=CHECKED in sys.argv)
     print("ready", flush=True)
     for line in sys.stdin:
         uploads.run(line.strip(), files)

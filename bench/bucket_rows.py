@@ -3,26 +3,29 @@
 Kafka has none of them: the plugin that its tiering needs is not to be had from Maven Central.
 """
 
+import os
 import random
 import shutil
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 from bench import rawclient
-from bench.bare_put import BarePut, bare_options
+from bench.bare_put import CHECKED, BarePut, bare_options
 from bench.cold_data import Plan, fill
 from bench.cold_read import Work
 from bench.measure import MIB, Sample, interleaved, timed
 from bench.relay import relay as relaying
 from bench.rows import Row, Run, batch_of
 from bench.servers import Server, tierd
-from kit import weed
+from kit import tiers, weed
 from tierd.cli.client import ask
 from tierd.remote.s3_client import make_client
 from tierd.storage.batch import parse_header
+from tierd.tiering.reader.options import ReaderOptions
 
 TOPIC = "archive"
 BATCH_BYTES = 64 * 1024
@@ -42,37 +45,42 @@ class Waits:
 def upload(run: Run) -> Row:
     """Closed segments of 64 MiB into a bucket: `tierd copy --wait` beside boto3 with parts of 16 MiB, two in flight.
 
-    Each round begins with a new bucket and the same closed segments, none of them copied.
+    All run on from round to round, each with a bucket of its own; tierd is paused while it gets new segments.
     """
-    source = run.place / "source"
-    with tierd(source) as server:
+    with tierd(run.place / "source") as server:
         _fill(server, run.total_bytes)
-    files = _closed(source)
-    moved = sum(file.stat().st_size for file in files)
-    memory: dict[str, float] = {}
-    with weed.running() as bucket_server, closing(BarePut(bucket_server.endpoint, files)) as bare:
-        names = (f"upload-{n}" for n in range(1_000))
+    files = _closed(server)
+    with weed.running() as buckets, ExitStack() as stack:
+        runs: dict[str, Callable[[], Sample]] = {}
+        for name, options in (("bare PUT", ()), ("bare PUT, checked", (CHECKED,))):
+            bare = stack.enter_context(closing(BarePut(buckets.endpoint, files, *options)))
+            bucket = buckets.bucket(f"bare-{len(runs)}")
+            runs[name] = partial(
+                timed, partial(bare.run, bucket), {"bare": bare.pid}, partial(buckets.requests, bucket)
+            )
+        bucket = buckets.bucket("tierd")
+        server = stack.enter_context(tierd(run.place / "copied", f"s3://{bucket}/", server=buckets))
+        server.create(TOPIC, local_retention_ms="-1")
+        runs["tierd"] = partial(_upload_more, server, run.total_bytes, partial(buckets.requests, bucket))
+        samples = interleaved(runs, run.rounds, lambda text: run.said(f"upload, {text}"))
+        memory = {"tierd": server.private_mib()}
+    return Row(name="upload, 64 MiB segments", bare="bare PUT", samples=samples, private_mib=memory)
 
-        def bare_run() -> Sample:
-            bucket = bucket_server.bucket(next(names))
-            counted = timed(lambda: bare.run(bucket), {"bare": bare.pid}, lambda: bucket_server.requests(bucket))
-            bucket_server.drop(bucket)
-            return counted
 
-        def tierd_run() -> Sample:
-            bucket, place = bucket_server.bucket(next(names)), run.place / "copied"
-            shutil.copytree(source, place)
-            with tierd(place, f"s3://{bucket}/", server=bucket_server) as server:
-                counted = timed(lambda: _copy(server, moved), server.pids, lambda: bucket_server.requests(bucket))
-                memory.update(server.private_mib())
-            shutil.rmtree(place)
-            bucket_server.drop(bucket)
-            return counted
+def _upload_more(server: Server, total_bytes: int, requests: Callable[[], int]) -> Sample:
+    daemon, before = server.daemon, set(_closed(server))
+    assert daemon is not None
+    daemon.verb("pause")
+    rawclient.produce(server.address, TOPIC, batch_of(BATCH_BYTES), total_bytes + MIB)
+    os.sync()
+    moved_bytes = sum(file.stat().st_size for file in set(_closed(server)) - before)
 
-        samples = interleaved(
-            {"bare PUT": bare_run, "tierd": tierd_run}, run.rounds, lambda text: run.said(f"upload, {text}")
-        )
-    return Row(name="upload, 64 MiB segments", bare="bare PUT", samples=samples, private_mib={"tierd": memory})
+    def copy() -> int:
+        ask(daemon.control, "resume")
+        tiers.copy(daemon)
+        return moved_bytes
+
+    return timed(copy, server.pids, requests)
 
 
 def cold_sequential(run: Run) -> Row:
@@ -114,46 +122,48 @@ def _relay_plan(server: weed.Weed, run: Run, batch: bytes) -> Plan:
 def cold_first(run: Run) -> Waits:
     """One fetch at a random old offset, indexes not read before and read before, beside a GET of 1 MiB.
 
-    Segments of 16 MiB; each offset lies where nothing was read before.
+    Segments of 16 MiB; each offset lies where nothing was read before. Its two parts are shown, too: a GET as large as
+    tierd's first one, and the same fetch again, which is the way through both processes without the bucket.
     """
-    batch = batch_of(BATCH_BYTES)
-    ms: dict[str, list[float]] = {"bare GET of 1 MiB": [], "tierd, indexes not cached": [], "tierd, indexes cached": []}
-    dice = random.Random(7)
-    with weed.running() as bucket_server:
-        bucket, place = bucket_server.bucket("tierd"), run.place / "first"
-        settings = ("segment.bytes=16MiB",)
-        with tierd(place, f"s3://{bucket}/", *settings, server=bucket_server) as server:
+    batch, dice = batch_of(BATCH_BYTES), random.Random(7)
+    first_bytes = ReaderOptions().first_bytes
+    large, small = "bare GET of 1 MiB", f"bare GET of {first_bytes // 1024} KiB"
+    fresh, known, again = "tierd, indexes not cached", "tierd, indexes cached", "tierd, records cached"
+    ms: dict[str, list[float]] = {name: [] for name in (large, small, fresh, known, again)}
+    with weed.running() as buckets, closing(make_client(bare_options(buckets.endpoint))) as client:
+        bucket, place = buckets.bucket("tierd"), run.place / "first"
+        started = partial(tierd, place, f"s3://{bucket}/", "segment.bytes=16MiB", server=buckets)
+        with started() as server:
             _fill(server, run.total_bytes)
             _empty_disk(server)
+        logs = [one["Key"] for one in client.list_objects_v2(Bucket=bucket)["Contents"] if one["Size"] > 15 * MIB]
+
+        def get_ms(size_bytes: int) -> float:
+            key, at, begun = dice.choice(logs), dice.randrange(15) * MIB, time.perf_counter()
+            client.get_object(Bucket=bucket, Key=key, Range=f"bytes={at}-{at + size_bytes - 1}")["Body"].read()
+            return (time.perf_counter() - begun) * 1000
+
         for number in range(run.rounds):
             shutil.rmtree(place / "data.tierd" / "cache")
-            with tierd(place, f"s3://{bucket}/", *settings, server=bucket_server) as server:
-                taken = _first_reads(server, run.total_bytes, batch, dice)
-            ms["bare GET of 1 MiB"] += _bare_gets(bucket_server, bucket, len(taken[1]), dice)
-            ms["tierd, indexes not cached"] += taken[0]
-            ms["tierd, indexes cached"] += taken[1]
+            with started() as server, closing(rawclient.Fetcher(server.address, TOPIC, FIRST_BYTES)) as fetcher:
+                for offset, is_first in _unread(run.total_bytes, batch, dice):
+                    ms[fresh if is_first else known].append(_fetch_ms(fetcher, offset))
+                    ms[small].append(get_ms(first_bytes))
+                    ms[again].append(_fetch_ms(fetcher, offset))
+                    ms[large].append(get_ms(FIRST_BYTES))
             run.said(f"cold first record, round {number + 1} of {run.rounds}")
-    return Waits(name="cold first record", bare="bare GET of 1 MiB", ms=ms)
+    return Waits(name="cold first record", bare=large, ms=ms)
 
 
-def _first_reads(
-    server: Server, total_bytes: int, batch: bytes, dice: random.Random
-) -> tuple[list[float], list[float]]:
-    """Milliseconds of the first read in each segment, and of later ones in segments already known."""
-    segment = 16 * MIB // len(batch)
-    count = parse_header(batch).count
-    segments = total_bytes // len(batch) // segment
-    places = [(s, part) for s in range(segments) for part in range(7)]
+def _unread(total_bytes: int, batch: bytes, dice: random.Random) -> Iterator[tuple[int, bool]]:
+    """Seven offsets far apart in each segment, in any order; each with whether it is the first of its segment."""
+    segment, count = 16 * MIB // len(batch), parse_header(batch).count
+    places = [(number, part) for number in range(total_bytes // len(batch) // segment) for part in range(7)]
     dice.shuffle(places)
-    fresh: list[float] = []
-    known: list[float] = []
     seen: set[int] = set()
-    with closing(rawclient.Fetcher(server.address, TOPIC, FIRST_BYTES)) as fetcher:
-        for number, part in places:
-            offset = (number * segment + part * (segment // 7) + dice.randrange(4)) * count
-            (known if number in seen else fresh).append(_fetch_ms(fetcher, offset))
-            seen.add(number)
-    return fresh, known
+    for number, part in places:
+        yield (number * segment + part * (segment // 7) + dice.randrange(4)) * count, number not in seen
+        seen.add(number)
 
 
 def _fetch_ms(fetcher: rawclient.Fetcher, offset: int) -> float:
@@ -164,36 +174,10 @@ def _fetch_ms(fetcher: rawclient.Fetcher, offset: int) -> float:
     return (time.perf_counter() - begun) * 1000
 
 
-def _bare_gets(server: weed.Weed, bucket: str, count: int, dice: random.Random) -> list[float]:
-    client = make_client(bare_options(server.endpoint))
-    listed = client.list_objects_v2(Bucket=bucket)["Contents"]
-    logs = [one["Key"] for one in listed if one["Key"].endswith(".log") and one["Size"] > 8 * MIB]
-    client.get_object(Bucket=bucket, Key=logs[0])["Body"].read()
-    taken = []
-    for _ in range(count):
-        at = dice.randrange(15) * MIB
-        begun = time.perf_counter()
-        client.get_object(Bucket=bucket, Key=dice.choice(logs), Range=f"bytes={at}-{at + FIRST_BYTES - 1}")[
-            "Body"
-        ].read()
-        taken.append((time.perf_counter() - begun) * 1000)
-    client.close()
-    return taken
-
-
 def _fill(server: Server, total_bytes: int) -> None:
     """A little more than *total_bytes*, so that those are in closed segments."""
     server.create(TOPIC)
     rawclient.produce(server.address, TOPIC, batch_of(BATCH_BYTES), total_bytes + MIB)
-
-
-def _copy(server: Server, moved_bytes: int) -> int:
-    """Wait until all closed segments are in the bucket."""
-    assert server.daemon is not None
-    reply = ask(Path(f"{server.daemon.data}.tierd") / "control.sock", "copy", wait=True, roll=False, timeout_ms=600_000)
-    if reply.exit:
-        raise RuntimeError(f"copy ended with {reply.exit}: {reply.result}")
-    return moved_bytes
 
 
 def _empty_disk(server: Server) -> None:
@@ -203,6 +187,6 @@ def _empty_disk(server: Server) -> None:
     server.daemon.verb("evict")
 
 
-def _closed(place: Path) -> list[Path]:
+def _closed(server: Server) -> list[Path]:
     """Log files of the topic but for the active one."""
-    return sorted((place / "data" / f"{TOPIC}-0").glob("*.log"))[:-1]
+    return sorted((server.data / f"{TOPIC}-0").glob("*.log"))[:-1]

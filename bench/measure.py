@@ -110,6 +110,7 @@ def interleaved(
     taken: dict[str, list[Sample]] = {name: [] for name in runs}
     for number in range(rounds + 1):
         for name, run in runs.items():
+            os.sync()  # nobody pays for writing what the one before has left
             sample = run()
             counted = f"round {number} of {rounds}" if number else "to warm up"
             said(f"{counted}: {name} {told(sample)}")

@@ -11,9 +11,11 @@ from collections.abc import Iterable, Iterator
 from contextlib import closing
 from itertools import repeat
 
-from tierd.storage.batch import HEADER_BYTES, parse_header
+from tierd.storage.header import HEADER_BYTES, LENGTH_END
 
 PRODUCE, FETCH = 0, 1
+_BATCH = struct.Struct(">qi11xi")  # base offset, length, last offset delta
+_OFFSET = struct.Struct(">q")
 _IN_FLIGHT = 5
 _EMPTY_ANSWERS = 60
 """So many in a row (each takes 500 ms) are no longer a bucket that is slow."""
@@ -110,18 +112,31 @@ def wait_served(address: str, topic: str) -> None:
     raise RuntimeError(f"{topic} is not served")
 
 
+def next_offset(buffer: memoryview, at: int, stop: int, offset: int) -> int:
+    """Behind the last whole batch in [at, stop); *offset* when there is none. The server waits meanwhile."""
+    while at + HEADER_BYTES <= stop:
+        base, length, delta = _BATCH.unpack_from(buffer, at)
+        at += length + LENGTH_END
+        if at <= stop:
+            offset = base + delta + 1
+    return offset
+
+
 class Fetcher:
     """Reads a partition onwards, one fetch after the other, into one buffer."""
 
     def __init__(self, address: str, topic: str, max_bytes: int, wait_ms: int = 500) -> None:
-        self._topic, self._max, self._wait_ms = topic, max_bytes, wait_ms
+        mark = 0x7E7E7E7E7E7E7E7E
+        self._frame = bytearray(fetch_frame(topic, mark, max_bytes, wait_ms))
+        self._offset_at = self._frame.index(_OFFSET.pack(mark))
         self._sock = connect(address)
         self._buffer = memoryview(bytearray(max_bytes + (4 << 20)))
         self._records_at = 4 + 1 + 4 + 2 + 4 + 1 + len(compact(topic)) + 1
 
     def fetch(self, offset: int) -> tuple[int, int]:
         """Give (record bytes, next offset); (0, offset) when there was nothing."""
-        self._sock.sendall(fetch_frame(self._topic, offset, self._max, self._wait_ms))
+        _OFFSET.pack_into(self._frame, self._offset_at, offset)
+        self._sock.sendall(self._frame)
         _receive(self._sock, self._buffer[:4])
         size = int.from_bytes(self._buffer[:4], "big")
         _receive(self._sock, self._buffer[:size])
@@ -132,7 +147,7 @@ class Fetcher:
         aborted = max(0, self._buffer[at] - 1)
         at += 1 + aborted * 17 + 4
         length, at = self._uvarint(at)
-        return length - 1 if length else 0, self._next_offset(at, at + max(0, length - 1), offset)
+        return length - 1 if length else 0, next_offset(self._buffer, at, at + max(0, length - 1), offset)
 
     def _uvarint(self, at: int) -> tuple[int, int]:
         value = shift = 0
@@ -143,14 +158,6 @@ class Fetcher:
             if byte < 0x80:
                 return value, at
             shift += 7
-
-    def _next_offset(self, at: int, stop: int, offset: int) -> int:
-        while at + HEADER_BYTES <= stop:
-            header = parse_header(self._buffer, at)
-            if at + header.size_bytes > stop:
-                break
-            offset, at = header.next_offset, at + header.size_bytes
-        return offset
 
     def read(self, start: int, total_bytes: int) -> int:
         """Read on from *start* until *total_bytes* have come; give the bytes. An empty answer is asked again."""

@@ -3,7 +3,9 @@
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from confluent_kafka import Producer
 
@@ -17,6 +19,7 @@ from tierd.storage.records import Record
 T0_MS = 1_700_000_000_000
 RECORD_BYTES = 1024
 BARE = "bare loop"
+CHECKED = "bare loop, checked"
 EVENT_LOOP = "bare event loop"
 
 
@@ -69,11 +72,12 @@ def produce(servers: list[Server], run: Run, batch_bytes: int) -> Row:
     """Produce acks=all, five requests in flight, beside a bare receive-and-append loop."""
     batch = batch_of(batch_bytes)
     with ExitStack() as stack:
-        bare = Bare("append", run.place / f"append-{batch_bytes}")
-        stack.callback(bare.end)
-        runs: dict[str, Callable[[], Sample]] = {
-            BARE: lambda: timed(lambda: bare.append(batch, run.total_bytes), {"bare": bare.pid})
-        }
+        place = Path(stack.enter_context(TemporaryDirectory(dir=run.place)))
+        runs: dict[str, Callable[[], Sample]] = {}
+        for name, kind in ((BARE, "append"), (CHECKED, "keep")):
+            bare = Bare(kind, place / kind)
+            stack.callback(bare.end)
+            runs[name] = partial(timed, partial(bare.append, batch, run.total_bytes), {"bare": bare.pid})
         for server in servers:
             topic = _topic(stack, server, f"produce-{batch_bytes}")
             runs[server.name] = _run(server, lambda at, t: rawclient.produce(at, t, batch, run.total_bytes), topic)
@@ -128,7 +132,10 @@ def local_fetch(servers: list[Server], run: Run, fetch_bytes: int) -> Row:
     with ExitStack() as stack:
         runs: dict[str, Callable[[], Sample]] = {}
         for name, kind in ((BARE, "send"), (EVENT_LOOP, "turns")):
-            runs[name] = _bare_read(stack, Bare(kind, data), size, fetch_bytes, run.total_bytes)
+            bare = Bare(kind, data)
+            stack.callback(bare.end)
+            read = partial(bare.read, size, fetch_bytes - fetch_bytes % len(batch), run.total_bytes)
+            runs[name] = partial(timed, read, {"bare": bare.pid})
         for server in servers:
             topic = _topic(stack, server, f"fetch-{fetch_bytes}")
             rawclient.produce(server.address, topic, batch, size)
@@ -137,13 +144,6 @@ def local_fetch(servers: list[Server], run: Run, fetch_bytes: int) -> Row:
         row = _row(f"local fetch, {fetch_bytes // MIB} MiB", BARE, servers, runs, run)
     data.unlink()
     return row
-
-
-def _bare_read(
-    stack: ExitStack, bare: Bare, file_bytes: int, piece_bytes: int, total_bytes: int
-) -> Callable[[], Sample]:
-    stack.callback(bare.end)
-    return lambda: timed(lambda: bare.read(file_bytes, piece_bytes, total_bytes), {"bare": bare.pid})
 
 
 def _append_all(path: Path, batch: bytes, total_bytes: int) -> int:

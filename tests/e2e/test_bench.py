@@ -38,6 +38,7 @@ def test_a_small_run_of_the_command(tmp_path: Path) -> None:
     assert written["machine"] in done.stdout
     assert [(line["row"], line["server"]) for line in written["rows"]] == [
         ("produce, 64 KiB batches", "bare loop"),
+        ("produce, 64 KiB batches", "bare loop, checked"),
         ("produce, 64 KiB batches", "tierd"),
         ("local fetch, 1 MiB", "bare loop"),
         ("local fetch, 1 MiB", "bare event loop"),

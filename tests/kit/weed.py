@@ -61,15 +61,6 @@ class Weed:
         client.close()
         return name
 
-    def drop(self, name: str) -> None:
-        """Delete a bucket with all that is in it."""
-        client = self._client()
-        for page in client.get_paginator("list_objects_v2").paginate(Bucket=name):
-            for listed in page.get("Contents", []):
-                client.delete_object(Bucket=name, Key=listed["Key"])
-        client.delete_bucket(Bucket=name)
-        client.close()
-
     def _client(self) -> "S3Client":
         config = Config(s3={"addressing_style": "path"}, retries={"total_max_attempts": 5, "mode": "standard"})
         return boto3.client(

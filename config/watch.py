@@ -147,6 +147,14 @@ class Watch(Section):
             "as there is.",
         ),
     ] = None
+    vouched: Annotated[
+        tuple[str, ...],
+        Setting(
+            "watch.pin.vouched",
+            Patterns(),
+            "Topics whose pins are archived although the cluster can no longer say that it acknowledged them.",
+        ),
+    ] = ()
     rescan_ms: Annotated[
         int,
         Setting(

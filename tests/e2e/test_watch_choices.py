@@ -4,6 +4,7 @@ import json
 import os
 import re
 import shutil
+import signal
 import time
 from collections.abc import Iterator
 from dataclasses import replace
@@ -26,12 +27,13 @@ from kit import traffic
 from kit.answers import Asker
 from kit.daemon import DidNotStart
 from kit.kafka import START_S, Kafka, running
-from kit.tiers import alter, bases, create, until
+from kit.tiers import alter, bases, create, delete, http, until
 from kit.watching import Watcher, as_another_user, watching
 
 pytestmark = [pytest.mark.e2e, pytest.mark.kafka, pytest.mark.full]
 
 COUNT = 400
+WEB = "http.address=127.0.0.1:0"
 
 
 @pytest.fixture(scope="module")
@@ -108,9 +110,10 @@ def test_topics_are_chosen_by_name_policy_and_rights(kafka: Kafka, tmp_path: Pat
         *secret, ResourcePatternType.LITERAL, "User:*", "*", AclOperation.DESCRIBE, AclPermissionType.ALLOW
     )
     admin.create_acls([rule])[rule].result(START_S)
-    with watching(kafka, tmp_path, "watch.topics.include=shop-*", "watch.topics.exclude=*-tmp") as watcher:
+    with watching(kafka, tmp_path, "watch.topics.include=shop-*", "watch.topics.exclude=*-tmp", WEB) as watcher:
         wanted.must_be_archived(watcher)
         says(watcher, "shop-secret: not archived, for this client lacks the right DescribeConfigs")
+        until("health says so", lambda: "DescribeConfigs" in http(watcher, "/health"))
         watcher.verb("copy", "--wait")
     assert {path.parts[-3][:-23] for path in (tmp_path / "bucket").rglob("*.log")} == {"shop-orders"}
 
@@ -132,13 +135,45 @@ def test_a_compacted_topic_is_archived_as_it_was_before_the_cleaner_came(kafka: 
         assert traffic.digest(read) == traffic.digest(topic.sent[:end])
 
 
+def test_a_topic_that_is_compacted_no_more_is_archived_before_retention_takes_it(kafka: Kafka, tmp_path: Path) -> None:
+    topic = Topic(kafka, "turned", cleanup_policy="compact", min_compaction_lag_ms=str(2**40)).fill()
+    with watching(kafka, tmp_path, "watch.topics.include=turned", "watch.rescan.interval.ms=1s") as watcher:
+        watcher.verb("copy", "--wait")
+        until("nothing of it is pinned", lambda: not any(kafka.home.rglob("*.tierd-pins/turned")))
+        alter(kafka, "turned", cleanup_policy="delete", retention_bytes="50000")
+        until("Kafka has deleted most", lambda: len(topic.logs) <= 3)
+        topic.must_be_archived(watcher)
+
+
+def test_what_closed_before_a_deletion_that_no_tierd_saw_waits_for_somebodys_word(kafka: Kafka, tmp_path: Path) -> None:
+    topic = Topic(kafka, "deleted").fill()
+    with watching(kafka, tmp_path, "watch.topics.include=deleted") as watcher:
+        topic.must_be_archived(watcher)
+        watcher.verb("copy", "--wait")
+    end = int(topic.fill().logs[-1].stem)
+    delete(kafka, "deleted")
+    until("it is renamed", lambda: not topic.logs)
+    os.kill(kafka.pid, signal.SIGSTOP)  # as if its delay were the usual minute
+    try:
+        with watching(kafka, tmp_path, "watch.topics.include=deleted", "watch.rescan.interval.ms=1s") as watcher:
+            until("it is pinned", lambda: any(kafka.home.rglob(f"*.tierd-pins/deleted/*/{end:020}.snapshot")))
+            os.kill(kafka.pid, signal.SIGCONT)
+            says(watcher, "see watch.pin.vouched")
+    finally:
+        os.kill(kafka.pid, signal.SIGCONT)
+    with watching(kafka, tmp_path, "watch.topics.include=deleted", "watch.pin.vouched=deleted") as watcher:
+        until("it is copied", lambda: copied(watcher).get("deleted") == end)
+        read = traffic.consume_confluent(watcher.address, "deleted", 0, end)
+        assert traffic.digest(read) == traffic.digest(topic.sent[:end])
+
+
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
 @pytest.mark.parametrize(("pin", "capabilities"), [("descriptors", []), ("links", ["fowner"])])
 def test_a_user_of_its_own_outlasts_kafkas_retention(
     kafka: Kafka, tmp_path: Path, pin: str, capabilities: list[str]
 ) -> None:
     topic = Topic(kafka, pin, retention_bytes="50000")
-    sets = [f"watch.topics.include={pin}"]
+    sets = [f"watch.topics.include={pin}", WEB]
     (tmp_path / "bucket").mkdir()
     for folder in (tmp_path, tmp_path / "bucket", kafka.home, kafka.home / "disk"):
         folder.chmod(0o777)
@@ -150,6 +185,7 @@ def test_a_user_of_its_own_outlasts_kafkas_retention(
         topic.fill()
         until("Kafka has deleted most", lambda: len(topic.logs) <= 3)
         says(watcher, "segments that Kafka has deleted are kept")
+        until("it is measured", lambda: re.search(r"(?m)^tierd_pinned_bytes [1-9]", http(watcher, "/metrics")))
         watcher.verb("resume")
         topic.must_be_archived(watcher)
 

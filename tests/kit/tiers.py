@@ -101,7 +101,7 @@ def alter(daemon: Broker, topic: str, **config: str) -> None:
     admin.incremental_alter_configs([resource])[resource].result(60)
 
 
-def delete(daemon: Daemon, topic: str) -> None:
+def delete(daemon: Broker, topic: str) -> None:
     admin = _admin(daemon)
     admin.delete_topics([topic])[topic].result(60)
 

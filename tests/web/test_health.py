@@ -126,3 +126,7 @@ def test_every_metric_in_the_list_can_be_rendered_and_no_other() -> None:
         render([Sample("tierd_unheard_of", 1)])
     with pytest.raises(ValueError, match="has the labels"):
         render([Sample("tierd_requests", 1)])
+
+
+def test_no_two_metrics_have_one_name() -> None:
+    assert len({rule.name for rule in METRICS}) == len(METRICS)

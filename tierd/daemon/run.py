@@ -12,12 +12,12 @@ from tierd.base.exits import Exit
 from tierd.broker.broker import Broker
 from tierd.config.explain import adopted
 from tierd.config.model import OWN, Settings
+from tierd.daemon.monitor import Monitor
 from tierd.daemon.parts import Opened, assemble, assemble_archive
 from tierd.daemon.reload import Read, Reloading
 from tierd.daemon.standstill import Standstill
 from tierd.daemon.starting import Starting
 from tierd.daemon.verbs import Verbs
-from tierd.daemon.watch import Watch
 from tierd.storage import ballast
 from tierd.storage.progress import OpeningStopped
 from tierd.tiering.link import TierLink
@@ -105,11 +105,11 @@ class _Run:
         told = None if self._settings.mode != OWN else adopted(self._settings)
         if told is not None and any(topic.row.adopted for topic in broker.partitions.topics()):
             log.info("%s", told)
-        watch = Watch(broker, link)
+        monitor = Monitor(broker, link)
         reloading = Reloading(broker, link, self._read)
         verbs = Verbs(broker, link, self._settings.state_dir).handlers()
         control = ControlServer(self._settings.control_socket, {**verbs, "reload": reloading.verb})
-        http = self._http(watch)
+        http = self._http(monitor)
         standstill = Standstill(self._opened.clock)
         standstill.start()
         try:
@@ -121,8 +121,8 @@ class _Run:
             named = broker.listeners.advertised("")
             log.info("ready", extra={"listening": f"{address[0]}:{address[1]}", "advertised": f"{named[0]}:{named[1]}"})
             print(f"tierd ready on {address[0]}:{address[1]}", flush=True)
-            self._notifier.ready(watch.summary())
-            await self._until_stopped(broker, watch, reloading)
+            self._notifier.ready(monitor.summary())
+            await self._until_stopped(broker, monitor, reloading)
         finally:
             await self._end(broker, link, control, http)
             standstill.stop()
@@ -139,13 +139,13 @@ class _Run:
             done = await assembling
         return done
 
-    def _http(self, watch: Watch) -> HttpServer | None:
+    def _http(self, monitor: Monitor) -> HttpServer | None:
         address = self._settings.http.address
         if address is None:
             return None
-        return HttpServer(address.host, address.port, health=watch.health, samples=watch.samples)
+        return HttpServer(address.host, address.port, health=monitor.health, samples=monitor.samples)
 
-    async def _until_stopped(self, broker: Broker, watch: Watch, reloading: Reloading) -> None:
+    async def _until_stopped(self, broker: Broker, monitor: Monitor, reloading: Reloading) -> None:
         """Return on a signal; raise what ended housekeeping. systemd hears of us from the loop that does the work."""
         assert broker.housekeeping_task is not None
         interval_s = min(_STATUS_S, self._notifier.watchdog_interval_s or _STATUS_S)
@@ -162,7 +162,7 @@ class _Run:
                     task.result()
                 self._keep_ballast()
                 self._notifier.watchdog()
-                self._notifier.status(watch.summary())
+                self._notifier.status(monitor.summary())
         finally:
             stopped.cancel()
             rereading.cancel()

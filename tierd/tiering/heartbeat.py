@@ -53,9 +53,14 @@ class Heartbeat:
         return self._last.paused
 
     @property
-    def kept_bytes(self) -> int:
+    def pinned_bytes(self) -> int:
         """What Kafka has deleted, and the bucket does not have."""
-        return self._last.kept_bytes
+        return self._last.pinned_bytes
+
+    @property
+    def hindrances(self) -> tuple[str, ...]:
+        """See `Alive`."""
+        return self._last.hindrances
 
     @property
     def silence(self) -> str | None:

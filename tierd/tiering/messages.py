@@ -244,7 +244,9 @@ class Alive:
     """Age of the oldest call under way."""
     paused: bool = False
     """`tierd pause` holds all copies."""
-    kept_bytes: int = 0
+    hindrances: tuple[str, ...] = ()
+    """Beside a Kafka broker: what keeps records from being pinned or copied, other than the bucket."""
+    pinned_bytes: int = 0
     """Disk space of what a Kafka broker has deleted and the bucket does not have."""
     refusal: str | None = None
     """What the bucket says, when it is not silent but lets nothing through."""

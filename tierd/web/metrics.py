@@ -42,7 +42,7 @@ METRICS: tuple[MetricRule, ...] = (
     MetricRule("tierd_tierer_starts", Kind.COUNTER, "Starts of the tierer process."),
     MetricRule("tierd_copies_paused", Kind.GAUGE, "1 while `tierd pause` holds all copies."),
     MetricRule(
-        "tierd_kept_bytes",
+        "tierd_pinned_bytes",
         Kind.GAUGE,
         "Beside a Kafka broker: disk space of what it has deleted and the bucket does not have yet.",
     ),

@@ -36,8 +36,12 @@ class Asking:
     async def ask(self, also: Callable[[], set[PartitionId]]) -> None:
         """The ends of replicas that are written to, and of those that *also* gives once the leaders are known."""
         on_disk = {replica.name.topic: replica.id.topic_id for replica in self.known.replicas.values()}
+        # Retention is at work where a topic counts as compacted: if it is so no more, these files are its last.
+        doubted = {
+            one.name.topic for one in self.known.replicas.values() if one.leaving and not self.known.is_wanted(one)
+        }
         try:
-            self.known.topics = await self.aside(lambda: self.cluster.topics(on_disk))
+            self.known.topics = await self.aside(lambda: self.cluster.topics(on_disk, doubted))
         except ClusterSilent as error:
             self.silence = f"what this broker leads is as it was last: {error}"
             if (times := self._failing.failed("cluster")) is not None:

@@ -59,15 +59,16 @@ class Cluster:
             self._complaint = error.str()
 
     # --- topics ------------------------------------------------------------------------------------------------------
-    def topics(self, on_disk: Mapping[str, Uuid]) -> dict[str, ClusterTopic]:
+    def topics(self, on_disk: Mapping[str, Uuid], doubted: Collection[str] = ()) -> dict[str, ClusterTopic]:
         """Those of *on_disk* that the cluster has. Raises ClusterSilent.
 
-        Ids and settings are asked for again after DETAILS_MS, and at once where the id on disk is another.
+        Ids and settings are asked for again after DETAILS_MS, at once where they are *doubted* or the id is another.
         """
         try:
             named = self._client.list_topics(timeout=self._timeout_s).topics
             there = {name: named[name] for name in on_disk if name in named and named[name].error is None}
-            self._denied = self._ask_details([name for name in there if self._must_ask(name, on_disk[name])])
+            due = [name for name in there if name in doubted or self._must_ask(name, on_disk[name])]
+            self._denied = self._ask_details(due)
         except KafkaException as error:
             self._client.poll(0)  # what its connections had to say
             reason = self._complaint or _text(error)
@@ -105,10 +106,12 @@ class Cluster:
             self._details[name] = _Details(self._clock.monotonic_ms(), topic_id, "compact" in policy, delay_ms)
         return denied
 
-    def notes(self) -> Iterator[str]:
-        """What puts records of some topics at risk, in sentences."""
+    def hindrances(self) -> Iterator[str]:
         if self._denied:
             yield f"{_some(self._denied)}: not archived, for this client lacks the right DescribeConfigs"
+
+    def notes(self) -> Iterator[str]:
+        """What puts records of some topics at risk, in sentences."""
         if hasty := [name for name, one in self._details.copy().items() if one.delete_delay_ms < _PIN_MS]:
             yield f"{_some(hasty)}: Kafka may delete a segment before it is pinned; raise file.delete.delay.ms"
 

@@ -9,6 +9,7 @@ import logging
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from enum import Enum
 from functools import partial
 
 from tierd.base.errors import TierdError
@@ -23,12 +24,17 @@ from tierd.tiering.watching.state import WatchState
 
 log = logging.getLogger(__name__)
 
-_FILL, _RECORD = (1, 3), (4, 5)
-"""For how many exchanges through the bucket a hole is left alone: several tierds may have its records, one of them is
-enough, and any of them comes before one that has given them up."""
 
-_Hole = tuple[PartitionId, int, tuple[int, int]]
-"""Its first offset, and one of the two above."""
+class _Wait(Enum):
+    """For how many exchanges through the bucket a hole is left alone, at least and at most: several tierds may have its
+    records, one of them is enough, and any of them comes before one that has given them up."""
+
+    TO_FILL = (1, 3)
+    TO_RECORD = (4, 5)
+
+
+_Hole = tuple[PartitionId, int, _Wait]
+"""With its first offset."""
 
 
 @dataclass(slots=True)
@@ -48,7 +54,9 @@ class Filling:
     async def look(self) -> None:
         remote, found = self.state.options.remote, self._to_fill() | self._to_record()
         now_ms, exchange_ms = self.state.clock.monotonic_ms(), remote.head_interval_ms + remote.refresh_interval_ms
-        self._due_ms = {hole: self._due_ms.get(hole, now_ms + exchange_ms * self.between(*hole[2])) for hole in found}
+        self._due_ms = {
+            hole: self._due_ms.get(hole, now_ms + exchange_ms * self.between(*hole[2].value)) for hole in found
+        }
         for hole, work in found.items():
             if self._due_ms[hole] <= now_ms and self._may_copy:
                 del self._due_ms[hole]
@@ -66,7 +74,7 @@ class Filling:
             await self._do(work)
 
     def notes(self) -> list[str]:
-        parts = {part for part, _, what in self._due_ms if what is _FILL}
+        parts = {part for part, _, what in self._due_ms if what is _Wait.TO_FILL}
         return [f"of {len(parts)} partitions pinned records wait that no leader copies"] if parts else []
 
     @property
@@ -89,7 +97,9 @@ class Filling:
             else:
                 missing = lacking(head, stock.spans, beyond_end=left_behind)
             if missing:
-                found[part, missing[0][0], _FILL] = partial(self.filler(name, part).fill, stock, beyond_end=left_behind)
+                found[part, missing[0][0], _Wait.TO_FILL] = partial(
+                    self.filler(name, part).fill, stock, beyond_end=left_behind
+                )
         return found
 
     def _to_record(self) -> dict[_Hole, Callable[[], None]]:
@@ -98,7 +108,7 @@ class Filling:
             gaps = self.given_up.of(part)
             if missing := unrecorded(head, gaps):
                 filler = self.filler(TopicPartition(head.topic, head.partition), part)
-                found[part, missing[0].start, _RECORD] = partial(filler.record, head, gaps)
+                found[part, missing[0].start, _Wait.TO_RECORD] = partial(filler.record, head, gaps)
             elif gaps and max(gap.stop for gap in gaps) <= (head.copied_to or 0):
                 self.given_up.forget(part)
         return found

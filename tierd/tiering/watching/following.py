@@ -85,14 +85,18 @@ class Following:
                 partitions = len(self.known.topics[replica.name.topic].partitions)
                 yield followed(replica, self.keeping.pins.stock(part), ends, partitions)
 
-    def notes(self) -> list[str]:
-        """What people should know, in sentences."""
+    def hindrances(self) -> list[str]:
+        """What keeps records from being pinned or copied, in sentences."""
         return [
             *filter(None, [self.asking.silence]),
-            *self.asking.cluster.notes(),
-            *self.keeping.notes(),
-            *self.filling.notes(),
+            *self.asking.cluster.hindrances(),
+            *self.keeping.hindrances(),
+            *self.leading.hindrances(),
         ]
+
+    def notes(self) -> list[str]:
+        """Those, and what else people should know."""
+        return [*self.hindrances(), *self.asking.cluster.notes(), *self.keeping.notes(), *self.filling.notes()]
 
 
 async def _turn(woken: asyncio.Event) -> None:

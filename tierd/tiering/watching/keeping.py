@@ -18,7 +18,7 @@ from tierd.tiering.watching.offline import read_epochs
 from tierd.tiering.watching.pins import OnlyHere, Pins, oldest
 from tierd.tiering.watching.scan import scan
 from tierd.tiering.watching.state import WatchState
-from tierd.tiering.watching.values import Ends
+from tierd.tiering.watching.values import Ends, Replica
 
 log = logging.getLogger(__name__)
 
@@ -39,9 +39,15 @@ class Keeping:
     """Of what Kafka has deleted; the oldest is given up beyond that."""
     settled: Callable[[PartitionId], tuple[Head | None, Sequence[Span]]]
     """See `Survey.settled`."""
+    is_vouched_for: Callable[[str], bool]
+    """Whether `watch.pin.vouched` names a topic."""
     _only_here: list[OnlyHere] = field(default_factory=list)
     _due: set[PartitionId] = field(default_factory=set)
     """Replicas of which something closed may not be kept yet."""
+    _left_out: frozenset[PartitionId] = frozenset()
+    """Replicas that the last look has taken for compacted."""
+    _rescued: set[Replica] = field(default_factory=set)
+    """Removed ones whose closed segments are kept."""
     _epochs: dict[PartitionId, int] = field(default_factory=dict)
     """The leader epoch in which each replica was pinned last."""
     _all_ms: int = 0
@@ -63,44 +69,69 @@ class Keeping:
             for replica in known.look.replicas.gone:
                 self.pins.left_behind(replica.id)
                 self._epochs.pop(replica.id, None)
+            self._rescued.intersection_update(known.look.replicas.removed)
+            for replica in set(known.look.replicas.removed) - self._rescued:
+                with self._trying("closed segments are not kept yet", failures):
+                    self._rescue(replica, ends.get(replica.id))
             for part in self._to_pin(ends):
                 with self._trying("closed segments are not kept yet", failures):
                     self._pin(part, ends.get(part))
             for part in self.pins.parts:
                 with self._trying("what the bucket has is kept for longer", failures):
                     self.pins.unpin(part, self._needless(part))
+            for part, name in self.pins.names.items():
+                if self.is_vouched_for(name.topic) and part not in self._due and part not in self._left_out:
+                    with self._trying("pins that are vouched for are not stable yet", failures):
+                        self.pins.vouch(part)
             with self._trying("the room that pins take is not looked after", failures):
                 self._make_room()
             self._failures = failures
 
     def ripe(self, ends: Mapping[PartitionId, Ends]) -> set[PartitionId]:
-        """Partitions with pins that a look with *ends* would find stable, or that an election may have dropped."""
+        """Partitions with pins that a look with *ends* would find stable, or that an election may have dropped; and
+        those that are compacted no more."""
+        left_out = filter(None, map(self.known.replicas.get, self._left_out))
+        wanted = {one.id for one in left_out if self.known.is_wanted(one)}
         elected = {part for part in ends.keys() & self.pins.parts if not self.is_checked(part, ends[part])}
-        return elected | {
-            part for part, end in self.pins.unsure_ends.items() if part in ends and end <= ends[part].last_stable
-        }
+        stable = {part for part, end in self.pins.unsure_ends.items() if part in ends and end <= ends[part].last_stable}
+        return wanted | elected | stable
 
     def is_checked(self, part: PartitionId, ends: Ends) -> bool:
         """Whether its pins have been held against the replica in this leader epoch."""
         return self.pins.stock(part) is None or self._epochs.get(part) == ends.leader_epoch
 
     def _to_pin(self, ends: Mapping[PartitionId, Ends]) -> list[PartitionId]:
-        replicas, now_ms = self.known.replicas, self.state.clock.monotonic_ms()
+        replicas, before, now_ms = self.known.replicas, self._left_out, self.state.clock.monotonic_ms()
         self._due |= {replica.id for replica in self.known.look.replicas.changed} | self.ripe(ends)
         if now_ms >= self._all_ms:
             self._due |= replicas.keys()
             self._all_ms = now_ms + _ALL_MS
         self._due &= replicas.keys()
+        self._left_out = frozenset(
+            part for part in self._due | (self._left_out & replicas.keys()) if not self.known.is_wanted(replicas[part])
+        )
+        self._due |= (before - self._left_out) & replicas.keys()
         return list(self._due)
 
     def _pin(self, part: PartitionId, ends: Ends | None) -> None:
-        known, replica = self.known, self.known.replicas[part]
-        if known.is_wanted(replica):
+        if part not in self._left_out:
             stable_to = 0 if ends is None else ends.last_stable
-            self.pins.pin(replica, self._settled(part), stable_to)
+            self.pins.pin(self.known.replicas[part], self._settled(part), stable_to)
         if ends is not None:
             self._epochs[part] = ends.leader_epoch
         self._due.discard(part)
+
+    def _rescue(self, replica: Replica, ends: Ends | None) -> None:
+        """What has closed in its last moments, or while no tierd ran. Nobody can be asked of its topic any more: it is
+        one to archive if bucket or pins have some of it."""
+        head, settled = self.settled(replica.id)
+        if head is None and self.pins.stock(replica.id) is None:
+            return
+        try:
+            self.pins.pin(replica, settled, 0 if ends is None else ends.last_stable)
+        finally:
+            self.pins.left_behind(replica.id)
+        self._rescued.add(replica)
 
     def _needless(self, part: PartitionId) -> Sequence[Span]:
         replica, stock = self.known.replicas.get(part), self.pins.stock(part)
@@ -145,16 +176,20 @@ class Keeping:
         """On the disk, of segments that Kafka has deleted and the bucket does not have."""
         return sum(one.disk_bytes for one in self._only_here)
 
-    def notes(self) -> Iterator[str]:
-        """What people should know, in sentences."""
+    def hindrances(self) -> Iterator[str]:
         yield from (f"{what}: {why}" for what, why in self._failures.items())
         yield from self.log_dirs.left_out.values()
         yield from (f"{path} cannot be looked at: {why}" for path, why in self.known.look.replicas.failed.items())
-        if self._only_here:
-            kept = f"{len(self._only_here)} segments that Kafka has deleted are kept until the bucket has them"
-            yield f"{kept}: {self.only_here_bytes} bytes on the disk"
         for folder in sorted({one.folder for one in self._only_here if not one.stable})[:_NAMED]:
-            yield f"{folder} has segments that are not copied: the cluster has not been heard to call them stable"
+            yield f"{folder} has segments that the cluster was never heard to call stable: see watch.pin.vouched"
+
+    def notes(self) -> Iterator[str]:
+        if self._only_here:
+            kept = f"{len(self._only_here)} segments that Kafka has deleted are kept until a head names them"
+            yield f"{kept}: {self.only_here_bytes} bytes on the disk"
+        heads = (self.settled(part)[0] for part in self._left_out)
+        for topic in sorted({head.topic for head in heads if head is not None})[:_NAMED]:
+            yield f"topic {topic} has become compacted, and is archived no further without watch.compacted=true"
 
     @contextmanager
     def _trying(self, otherwise: str, failures: dict[str, str]) -> Iterator[None]:

@@ -44,7 +44,7 @@ class Known:
 
     def is_wanted(self, replica: Replica) -> bool:
         topic = self.topics.get(replica.name.topic)
-        return self.compacted_too or topic is None or not topic.compacted
+        return self.compacted_too or topic is None or topic.id != replica.id.topic_id or not topic.compacted
 
     def is_leaderless(self, part: PartitionId) -> bool:
         """Whether no leader is known that archives it: it has none, has left this broker, or the cluster is silent."""

@@ -30,6 +30,7 @@ from tierd.tiering.watching.views import in_a_row
 
 log = logging.getLogger(__name__)
 
+_NAMED = 5
 _AT_ONCE = 4
 """Partitions that are taken at the same time: half of the threads that wait for the bucket."""
 
@@ -48,6 +49,8 @@ class Leading:
     publisher: Publisher
     copying: Copying
     _shown: dict[PartitionId, Showing] = field(default_factory=dict)
+    _stuck: dict[PartitionId, str] = field(default_factory=dict)
+    """Why the last round could not take or show it."""
     _failing: Doubling = field(default_factory=Doubling)
     _one: asyncio.Lock = field(default_factory=asyncio.Lock)
 
@@ -86,6 +89,8 @@ class Leading:
         except (TierdError, OSError) as error:
             self._note(part, f"{showing.replica.name} cannot be copied yet: {error}")
             return
+        self._failing.well(part)
+        self._stuck.pop(part, None)
         if view is not None and self._shown.get(part) is showing:
             state.views[part] = view
             self.copying.wake(part)
@@ -108,7 +113,6 @@ class Leading:
                 continue
             folder = self.state.options.state_dir / CUTS / str(part)
             self._shown[part] = Showing(self.state, self.pins, folder, replica, taken.torn)
-            self._failing.well(part)
             log.info(
                 "partition is archived from here", extra={"partition": str(replica.name), "epoch": ends.leader_epoch}
             )
@@ -164,7 +168,14 @@ class Leading:
         if known is None or known[0] != now:
             self.state.catalog.set_topic(now)
 
+    def hindrances(self) -> list[str]:
+        """Of the first few that are led here and not copied."""
+        mine = {one.id for one in self._mine()} if self._stuck else set()
+        self._stuck = {part: why for part, why in self._stuck.items() if part in mine}
+        return list(self._stuck.values())[:_NAMED]
+
     def _note(self, part: PartitionId, text: str) -> None:
+        self._stuck[part] = text
         if (times := self._failing.failed(part)) is not None:
             log.warning("%s", text, extra={"times": times})
 

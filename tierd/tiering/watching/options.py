@@ -21,10 +21,14 @@ class WatchOptions:
     rescan_ms: int
     client: Mapping[str, str]
     """Properties of librdkafka."""
+    vouched: tuple[str, ...] = ()
 
     def wants(self, topic: str) -> bool:
         """By its name alone."""
         return wants(topic, self.include, self.exclude)
+
+    def is_vouched_for(self, topic: str) -> bool:
+        return wants(topic, self.vouched, ())
 
 
 def watch_options(watch: Watch) -> WatchOptions:
@@ -37,6 +41,7 @@ def watch_options(watch: Watch) -> WatchOptions:
         include=watch.include,
         exclude=watch.exclude,
         compacted=watch.compacted,
+        vouched=watch.vouched,
         rescan_ms=watch.rescan_ms,
         client=watch.client_properties(),
     )

@@ -159,6 +159,17 @@ class Pins:
         if part in self._parts:
             self._parts[part] = replace(self._parts[part], bases=())
 
+    def vouch(self, part: PartitionId) -> None:
+        """Let those be stable that nothing else can make so: Kafka's log is gone, or begins behind a hole. Durable when
+        it returns. Raises DiskFull, OSError."""
+        before = self._parts[part]
+        stranded = [base for base in before.stock.unsure if not before.bases or base < before.stock.joined_from]
+        if stranded:
+            stable = {base: replace(before.pins[base], stable=True) for base in stranded}
+            now = replace(before, pins={**before.pins, **stable})
+            write_stable(self.disk, now.folder, now.stable)
+            self._parts[part] = now
+
     def unpin(self, part: PartitionId, needless: Sequence[Span]) -> None:
         """Let go of every segment that has no other offsets than these. Raises OSError."""
         pinned = self._parts.get(part)

@@ -105,7 +105,10 @@ class WatchProcess(ArchiveProcess):
 
     async def _ping(self, message: m.Ping) -> m.Alive:
         alive = await super()._ping(message)
-        return alive if self._watching is None else replace(alive, kept_bytes=self._watching.keeping.only_here_bytes)
+        if self._watching is None:
+            return alive
+        following = self._watching.following
+        return replace(alive, hindrances=tuple(following.hindrances()), pinned_bytes=following.keeping.only_here_bytes)
 
     async def _open_archive(self, message: m.OpenArchive) -> m.Message:
         """Answers without a topic when the bucket is silent: what closes is to be kept meanwhile."""

@@ -12,15 +12,16 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tierd.base.errors import CorruptFile
-from tierd.base.ids import PartitionId, TopicPartition
+from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.storage import names
 from tierd.storage.metadata import parse_partition_metadata
-from tierd.storage.names import Mark, Suffix
+from tierd.storage.names import DirectoryMark, Mark, Suffix
 from tierd.tiering.watching.values import Replica
 
 SETTLED_MS = 2_000
 """Two changes within one tick of a file system's clock leave the same mtime: one that is younger is not relied on."""
 
+_LONGEST_NAME = 255
 _DELETED = f"{Suffix.LOG}{Mark.DELETED}"
 
 
@@ -42,6 +43,8 @@ class Replicas:
     """New ones, and those whose segments or directory are others than before."""
     gone: tuple[Replica, ...] = ()
     """Deleted, or moved to another broker. A topic that is made again has another id."""
+    removed: tuple[Replica, ...] = ()
+    """What is left of those that have gone, now or earlier, until Kafka deletes it (`-delete`, `-stray`)."""
     failed: Mapping[Path, str] = field(default_factory=dict)
     """Log directories and partition directories that cannot be looked at, and why."""
 
@@ -79,10 +82,13 @@ def _why(log_dir: Path, error: OSError) -> str:
 
 
 def _compared(before: Replicas, seen: Mapping[Path, Mapping[str, _Seen]], failed: Mapping[Path, str]) -> Replicas:
-    found = {one.replica.id: one.replica for some in seen.values() for one in some.values() if one.replica}
+    every = [one.replica for some in seen.values() for one in some.values() if one.replica]
+    found = {one.id: one for one in every if not one.removed}
+    removed = sorted((one for one in every if one.removed and one.id not in found), key=lambda one: one.bases[-1])
+    furthest = {one.id: one for one in removed}
     changed = tuple(one for id, one in found.items() if before.by_id.get(id) is not one)
     gone = tuple(one for id, one in before.by_id.items() if id not in found)
-    return Replicas(found, changed, gone, failed)
+    return Replicas(found, changed, gone, tuple(furthest.values()), failed)
 
 
 def _look_at(
@@ -112,9 +118,21 @@ def _look_at(
 
 
 def _is_replica(name: str, wanted: Callable[[str], bool]) -> bool:
-    """Not one that is on its way out or in (-delete, -stray, -future), and none of Kafka's other directories."""
-    tp = names.parse_partition_directory(name)
-    return tp is not None and wanted(tp.topic)
+    partition = _partition_of(name)
+    return partition is not None and wanted(partition.topic)
+
+
+def _partition_of(name: str) -> TopicPartition | None:
+    """None of a copy that is still being made (`-future`), and of Kafka's other directories."""
+    marked = names.parse_marked_directory(name)
+    if marked is None:
+        return names.parse_partition_directory(name)
+    maybe_cut_short = len(name) == _LONGEST_NAME
+    return (
+        None
+        if marked.mark is DirectoryMark.FUTURE or maybe_cut_short
+        else TopicPartition(marked.topic, marked.partition)
+    )
 
 
 def _look_into(entry: os.DirEntry[str], before: _Seen | None, now_ms: int) -> _Seen:
@@ -140,25 +158,26 @@ def _replica(path: str, folder: int) -> Replica | None:
     for name in os.listdir(folder):
         if name.endswith((Suffix.LOG, _DELETED)) and (file := names.parse_segment_file(name)) is not None:
             (deleted if file.mark else logs).append(file.offset)
-    id = _id(path, folder)
-    if not logs or id is None:
+    directory, topic_id = Path(path), _topic_id(folder)
+    partition = _partition_of(directory.name)
+    if not logs or topic_id is None or partition is None:
         return None
     first = min(logs)
     return Replica(
-        name=TopicPartition(os.path.basename(path).rpartition("-")[0], id.partition),
-        id=id,
-        directory=Path(path),
+        name=partition,
+        id=PartitionId(topic_id, partition.partition),
+        directory=directory,
+        removed=directory.name != names.partition_directory(partition),
         bases=tuple(sorted(logs)),
         leaving=tuple(sorted(one for one in deleted if one < first)),  # others: truncated away, or compacted
     )
 
 
-def _id(path: str, folder: int) -> PartitionId | None:
+def _topic_id(folder: int) -> Uuid | None:
     """None: Kafka has not written it yet."""
     try:
         fd = os.open(names.PARTITION_METADATA, os.O_RDONLY | os.O_CLOEXEC, dir_fd=folder)
     except FileNotFoundError:
         return None
     with open(fd, "rb") as file:
-        topic_id = parse_partition_metadata(file.read())
-    return PartitionId(topic_id, int(path.rpartition("-")[2]))
+        return parse_partition_metadata(file.read())

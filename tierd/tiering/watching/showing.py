@@ -54,12 +54,18 @@ class Showing:
                 (stock.joined_from if stock.closed else kafka_start, ends.high_watermark + 1),
             ]
             held_from = min((start for start, stop in held if stop > end), default=end)
-            if held_from > end:  # the head shows the hole at once: to those who can fill it, and to people
-                state.catalog.set_copied_to(replica.id, held_from)
-                state.catalog.touch_head(replica.id)
+            if held_from > end:
+                self._pass_hole(end, held_from)
             self._made_of = (row, stock, ends, kafka_start)
             settings = state.options.topics.resolve(replica.name.topic, adopted=True)
             return view_of(replica.name, replica.id, shown, ends, settings, log_start)
+
+    def _pass_hole(self, start: int, stop: int) -> None:
+        """The head shows it at once: to those who can fill it, and to people."""
+        facts = {"partition": str(self.replica.name), "start": start, "stop": stop}
+        log.warning("neither the bucket nor this broker has these offsets: copies go on behind them", extra=facts)
+        self.state.catalog.set_copied_to(self.replica.id, stop)
+        self.state.catalog.touch_head(self.replica.id)
 
     async def _next(self, stock: Stock, copied_to: int) -> Stock:
         if self._part is not None and self._part.next_base <= copied_to:

@@ -79,7 +79,13 @@ class WatchTierer(Tierer):
         known, given_up = Known(options.node_id, options.watch.compacted, options.watch.wants), GivenUp(catalog)
         asking = Asking(known, beside.cluster, self._aside)
         self.keeping = Keeping(
-            self.state, known, beside.log_dirs, given_up, options.watch.pin_max_bytes, survey.settled
+            self.state,
+            known,
+            beside.log_dirs,
+            given_up,
+            options.watch.pin_max_bytes,
+            survey.settled,
+            options.watch.is_vouched_for,
         )
         self.leading = Leading(
             self.state,

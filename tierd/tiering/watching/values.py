@@ -21,6 +21,8 @@ class Replica:
     """Base offsets of its `.log` files, ascending; the last one is still written to. Never empty."""
     leaving: tuple[int, ...] = ()
     """Base offsets of files below these that Kafka has renamed and deletes within a minute, ascending."""
+    removed: bool = False
+    """Kafka has renamed the directory, and serves it no more."""
 
 
 @dataclass(frozen=True)

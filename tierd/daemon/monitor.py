@@ -23,7 +23,7 @@ _NAMED = 5
 """So many problems of a kind /health gives in full; `tierd status` has all."""
 
 
-class Watch:
+class Monitor:
     """Loop thread only; each call is quick and changes nothing."""
 
     def __init__(self, broker: Broker, link: TierLink | None) -> None:
@@ -81,6 +81,7 @@ class Watch:
                 degraded.append(f"nothing is copied: {claim.detail}")
             if self._link.trouble is not None:
                 degraded.append(self._link.trouble)
+            degraded += self._link.heart.hindrances
         degraded += _in_few_words(problems(self._broker.partitions))
         return failing, degraded
 
@@ -154,7 +155,7 @@ class Watch:
             Sample("tierd_bucket_silent_milliseconds", self._link.heart.bucket_silent_ms),
             Sample("tierd_tierer_starts", 1 + self._link.restarts),
             Sample("tierd_copies_paused", int(self._link.heart.paused)),
-            Sample("tierd_kept_bytes", self._link.heart.kept_bytes),
+            Sample("tierd_pinned_bytes", self._link.heart.pinned_bytes),
         ]
 
 

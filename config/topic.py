@@ -46,6 +46,7 @@ class TopicSettings:
     segment_ms: int | None = 7 * DAY_MS
     tierd_acks_durability: str = "cache"
     tierd_archive_max_age_ms: int | None = HOUR_MS
+    tierd_copy_lag_ms: int = 0
     tierd_delete_delay_ms: int = DAY_MS
     tierd_validate_records: str = "batch"
 

@@ -200,6 +200,11 @@ RULES: tuple[TopicRule, ...] = (
         "what the loss of the host can cost.",
     ),
     _rule(
+        "tierd.copy.lag.ms",
+        Number(0, unit=MILLIS),
+        "A closed segment is copied only so long after its last append. Until then it stays on the disk, however full.",
+    ),
+    _rule(
         "tierd.delete.delay.ms",
         Number(0, unit=MILLIS),
         "Time between the release of data by retention or by deletion of its topic and its removal from the bucket.",

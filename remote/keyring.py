@@ -21,6 +21,7 @@ from tierd.remote.manifest import Encryption
 from tierd.remote.transform import AAD_BYTES, DATA_KEY_BYTES, Secret
 
 _LEAST_BITS = 2048
+_USUAL_BITS = range(_LEAST_BITS, 16_385, 256)
 
 
 class KeyRing:
@@ -70,9 +71,15 @@ class KeyRing:
             raise KeyMissing(
                 f"{where} is encrypted under key {key_id!r}, which remote.encryption.key.files do not name"
             )
+        wrapped = b""
         try:
-            key = oaep.unwrap(self._keys[key_id], base64.b64decode(text, validate=True))
+            wrapped = base64.b64decode(text, validate=True)
+            key = oaep.unwrap(self._keys[key_id], wrapped)
         except ValueError as error:  # binascii.Error is one
+            if len(wrapped) * 8 in _USUAL_BITS:  # nothing says that the object is at fault
+                raise KeyMissing(
+                    f"{where} is encrypted under another key than the one named {key_id!r} here"
+                ) from error
             raise CorruptFile(where, 0, f"encryption.dataKey, of key {key_id!r}: {error}") from error
         if len(key) != DATA_KEY_BYTES:
             raise CorruptFile(where, 0, f"encryption.dataKey is a key of {len(key)} bytes, not {DATA_KEY_BYTES}")

@@ -83,6 +83,10 @@ class ByteLimit:
         self.over = False
         """Another one counts from now on: who waits here goes on."""
 
+    @property
+    def is_holding(self) -> bool:
+        return self._rate.free_ms(self._clock.monotonic_ms()) > 0
+
     def wait(self, size_bytes: int, waited: Callable[[int], None]) -> None:
         """Until *size_bytes* may go; *waited* is told each pause. Raises RemoteUnavailable when the store is closed."""
         while size_bytes > 0:
@@ -116,6 +120,10 @@ class RequestLimit:
         self.per_second = per_second
         self.over = False
         """As of a `ByteLimit`."""
+
+    @property
+    def is_holding(self) -> bool:
+        return any(self._waiting.values())
 
     def wait(self, waited: Callable[[int], None]) -> None:
         """Until one more may be sent; *waited* is told now and then. Raises RemoteUnavailable when the store is
@@ -204,6 +212,12 @@ class Limits:
     def download_piece(self, most_bytes: int) -> int:
         """How much to receive at a time."""
         return most_bytes if (limit := self._download) is None else min(most_bytes, limit.piece_bytes)
+
+    @property
+    def holding_copies(self) -> str | None:
+        """The setting whose limit an upload or a request waits for at this moment."""
+        limits = {"remote.upload.bytes.per.second": self._upload, "remote.requests.per.second": self._requests}
+        return next((name for name, limit in limits.items() if limit is not None and limit.is_holding), None)
 
     @property
     def downloads_limited(self) -> bool:

@@ -37,6 +37,8 @@ class Bucket:
     url: str
     ring: KeyRing = NO_KEYS
     """Of those who read or write segments; see `keyring.load_ring`."""
+    limits: Limits | None = None
+    """Those that the store keeps to, where somebody asks about them."""
 
 
 def parse_location(url: str) -> Location:

@@ -17,10 +17,12 @@ NEXT_STEPS: Mapping[str, str] = MappingProxyType(
         "unflushed": "nothing: it is flushed in a moment; if this stays, the disk is slow or failing: see the log",
         "passed": "nothing: total retention lets it go in a moment, and what follows is copied then",
         "pinned": "end the transaction: let its producer commit or abort, or abort it with kafka-transactions.sh; at "
-        "its transaction.timeout.ms it is aborted by itself",
+        "its transaction.timeout.ms its coordinator aborts it, if it has one",
         "cleaning": NOTHING,
         "uncleaned": "nothing, or let it wait less long: max.compaction.lag.ms, tierd.archive.max.age.ms of the topic",
+        "lag": "nothing, or let it wait less long: tierd.copy.lag.ms of the topic",
         "copying": NOTHING,
+        "quota": "nothing, or raise that limit; `tierd config reload` takes it over",
         "hung": "look whether the bucket answers; remote.request.timeout.ms ends a request, which is then sent again",
         "retrying": "see to what the error says; it is tried again by itself, and by `tierd copy` at once",
         "claim": "see the log for why this run does not have the bucket; only one may write to it. Pending: it goes on "

@@ -8,7 +8,7 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 
 from tierd.base.errors import CorruptFile
-from tierd.storage.snapshot import parse_snapshot
+from tierd.storage.snapshot import open_transactions, parse_snapshot
 from tierd.storage.txnindex import ENTRY_BYTES, AbortedEntry, encode_txn_index, parse_txn_index
 from tierd.storage.view import AbortedTxn
 
@@ -16,8 +16,7 @@ from tierd.storage.view import AbortedTxn
 def torn_at(snapshot: bytes, offset: int, where: str) -> list[AbortedEntry]:
     """The transactions that the producer *snapshot* has open at *offset*, where records are lost, as aborted there:
     nobody knows how they have ended, nor all that was in them. Raises CorruptFile."""
-    producers = parse_snapshot(snapshot, where) if snapshot else ()
-    firsts = sorted((one.txn_first_offset, one.producer_id) for one in producers if one.txn_first_offset is not None)
+    firsts = open_transactions(parse_snapshot(snapshot, where) if snapshot else ())
     return [AbortedEntry(producer_id, first, offset + at, first) for at, (first, producer_id) in enumerate(firsts)]
 
 

@@ -83,3 +83,8 @@ def encode_snapshot(entries: Iterable[ProducerEntry]) -> bytes:
     ]
     covered = len(body).to_bytes(4, "big") + b"".join(body)
     return _VERSION.to_bytes(2, "big") + crc32c(covered).to_bytes(4, "big") + covered
+
+
+def open_transactions(producers: Iterable[ProducerEntry]) -> list[tuple[int, int]]:
+    """(first offset, producer id) of each, the oldest first."""
+    return sorted((one.txn_first_offset, one.producer_id) for one in producers if one.txn_first_offset is not None)

@@ -152,13 +152,14 @@ def test_offsets_that_went_before_they_were_imported_are_told(place: Place) -> N
     assert bases(place.bucket, "codec-none") == SEGMENTS[:2]
 
 
-def test_what_is_not_flushed_waits(place: Place) -> None:
+@pytest.mark.parametrize("checkpoint", ["recovery-point-offset-checkpoint", "replication-offset-checkpoint"])
+def test_what_is_not_flushed_and_replicated_waits(place: Place, checkpoint: str) -> None:
     place.take("codec-none-0")
     points = {TopicPartition("codec-none", 0): 160}
-    (place.source / CHECKPOINTS[1]).write_bytes(encode_checkpoint(points))
+    (place.source / checkpoint).write_bytes(encode_checkpoint(points))
     code, told = place.told()
     assert (code, told["outcome"]) == (3, "done")
-    assert told["left"][0]["reason"] == "from offset 150 on its writer has not flushed it yet"
+    assert told["left"][0]["reason"] == "from offset 150 on its writer has not flushed and replicated it yet"
     assert bases(place.bucket, "codec-none") == SEGMENTS[:2]
 
 

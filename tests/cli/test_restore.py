@@ -15,6 +15,7 @@ from tierd.broker.registry import Registry
 from tierd.config.state_files import RESTORE
 from tierd.remote.archive_id import Archive, create_archive
 from tierd.remote.groups import GroupOffset, GroupOffsets, encode_groups
+from tierd.remote.keys import Keys
 from tierd.remote.open import Bucket
 from tierd.remote.topics import TopicFile, put_topic
 from tierd.storage.disk import PosixDisk
@@ -234,3 +235,13 @@ def test_groups_come_along(verb: Verb) -> None:
     registry.close()
     assert row.partitions == 50
     assert str(row.id) in (folder / "partition.metadata").read_text()
+
+
+def test_what_may_be_missing_or_too_much_is_said(verb: Verb) -> None:
+    assert "1798172000000" in verb("--until", "1798172000").err
+    assert "nothing from that time on of plain-0, txn-0" in verb("--dry-run", "--until", "2999-01-01T00:00Z").err
+    rotten = verb.bucket / Keys("").topic_file("plain", PLAIN)
+    rotten.parent.mkdir(parents=True)
+    rotten.write_text("{")
+    ended = verb()
+    assert (ended.code, "records that were deleted may be restored" in ended.err) == (1, True)

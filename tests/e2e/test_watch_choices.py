@@ -196,6 +196,7 @@ def test_a_backfill_keeps_its_limits_and_says_when_it_ends(kafka: Kafka, tmp_pat
     limits = [f"remote.upload.bytes.per.second={bytes_s}", f"remote.requests.per.second={requests_s}"]
     with watching(kafka, tmp_path, "watch.topics.include=old-*", *limits) as watcher:
         says(watcher, r"old-large: [4-9] % archived")
+        says(watcher, "as fast as remote.upload.bytes.per.second lets it")
         small, large = (int(says(watcher, rf'{one.name}: [^"]* about (\d+) min to go')[1]) for one in topics)
         assert small < large
         assert 4 <= large <= 8  # 10 MB at that pace, and their indexes

@@ -177,6 +177,7 @@ def test_the_reason_for_waiting_is_one_and_says_what() -> None:
     assert (why_waiting(made, HELD) or made).__class__.__name__ == "Waiting"
     reasons = {
         "copying": why_waiting(made, replace(HELD, copying=0)),
+        "quota": why_waiting(made, replace(HELD, copying=0, quota="remote.requests.per.second")),
         "retrying": why_waiting(made, replace(HELD, retrying="S3 503")),
         "active": why_waiting(made, replace(HELD, copied_to=10)),
         "pinned": why_waiting(replace(made, last_stable=5, pinned_by="producer 7 since T"), HELD),
@@ -191,6 +192,12 @@ def test_the_reason_for_waiting_is_one_and_says_what() -> None:
     assert pinned is not None
     assert "producer 7" in pinned.detail
     assert why_waiting(replace(made, active_bytes=0), replace(HELD, copied_to=10)) is None
+
+
+def test_a_lag_holds_a_segment_for_its_time_and_no_longer() -> None:
+    made = view(100, settings=settings(tierd_copy_lag_ms=5_000))
+    at = [why_waiting(made, replace(HELD, now_ms=made.closed[0].append_ms + age)) for age in (-1, 0, 4_999, 5_000)]
+    assert [one and one.reason for one in at] == ["copying", "lag", "lag", "copying"]
 
 
 def test_a_pause_stops_only_what_has_something_to_copy() -> None:

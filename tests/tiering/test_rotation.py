@@ -267,3 +267,13 @@ def test_without_an_active_key_or_the_claim_nothing_is_written(place: Place) -> 
     place.run(ring(*BOTH), idle)
     place.run(ring(*BOTH, active="new"), lost)
     assert place.objects(".rsm-manifest") == before
+
+
+def test_another_key_under_a_name_that_is_in_use_is_refused(place: Place) -> None:
+    async def nothing(bench: Bench, view: PartitionView) -> None:
+        pytest.fail("it has started")
+
+    before = place.objects("")
+    with pytest.raises(StartRefused, match="'old' is not the key"):
+        place.run(KeyRing({"old": key("new")}, "old"), nothing)
+    assert place.objects("") == before

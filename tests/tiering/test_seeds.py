@@ -35,7 +35,7 @@ def _become(change: Callable[[bytes], bytes]) -> Callable[[MemoryStore, str], No
         pytest.param(_become(lambda raw: bytes(len(raw))), id="zeros"),
     ],
 )
-def test_lost_indexes_cost_the_producers_and_no_start(
+def test_lost_indexes_cost_no_producer_and_no_start(
     tmp_path: Path, harm: Callable[[MemoryStore, str], None], caplog: pytest.LogCaptureFixture
 ) -> None:
     async def work(bench: Bench) -> None:
@@ -46,7 +46,7 @@ def test_lost_indexes_cost_the_producers_and_no_start(
         assert parse_snapshot(whole.snapshot)
         harm(bench.store, bench.catalog.segments(view.id)[-1].remote.indexes_key)
         seed = await bench.tierer.seed(view.id)
-        assert parse_snapshot(seed.snapshot) == []
+        assert parse_snapshot(seed.snapshot) == parse_snapshot(whole.snapshot)
         assert parse_epochs(seed.leader_epochs) == parse_epochs(whole.leader_epochs)
         assert "earlier producers is lost" in caplog.text
 

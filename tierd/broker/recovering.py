@@ -16,7 +16,8 @@ from tierd.broker.outages import NOWHERE
 from tierd.broker.partition import Partition
 from tierd.broker.partitions import Partitions, Topic
 from tierd.broker.ports import RemoteTier
-from tierd.broker.registry import TopicRow
+from tierd.broker.registry import INHERITED, TopicRow
+from tierd.broker.transactions.ports import Marker, Markers
 from tierd.config.topic_rules import TopicConfigError
 from tierd.remote.groups import GroupFile, GroupOffset
 from tierd.storage.log import Log
@@ -100,10 +101,31 @@ async def restore_groups(file: GroupFile, coordinator: Coordinator, partitions: 
     restored = await restore(file, coordinator, end_of)
     topic = partitions.topic(OFFSETS_TOPIC)
     for partition in topic.partitions.values() if topic is not None else ():
-        if (job := partition.log.unflushed(active=True)) is not None:
-            await asyncio.to_thread(job.run)
-            partition.log.flushed(job)
+        await _flush(partition)
     return restored
+
+
+async def abort_inherited(partitions: Partitions, markers: Markers) -> None:
+    """Abort what is open in `INHERITED` logs: nobody else would, and readers and copies would wait behind it for ever.
+    Before any client is served; durable when this returns. Raises TierdError, OSError."""
+    if not partitions.registry.get(INHERITED):
+        return
+    for partition in [one for one in partitions if one.log.first_open is not None]:
+        for one in (one for one in partition.log.producers if one.txn_first_offset is not None):
+            marker = Marker(one.producer_id, one.epoch, 0, commit=False, decided=True)
+            error = (await markers.write(marker, [partition.name]))[partition.name]
+            facts = {"partition": str(partition), "producer": one.producer_id, "first": one.txn_first_offset}
+            log.warning(
+                "a transaction whose end the bucket lacks %s", "stays open" if error else "is aborted", extra=facts
+            )
+        await _flush(partition)
+    partitions.registry.put(INHERITED, "")
+
+
+async def _flush(partition: Partition) -> None:
+    if (job := partition.log.unflushed(active=True)) is not None:
+        await asyncio.to_thread(job.run)
+        partition.log.flushed(job)
 
 
 def _end(partition: Partition) -> int:

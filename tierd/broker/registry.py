@@ -91,6 +91,8 @@ PasswordRow = tuple[str, int, bytes, int, bytes, bytes]
 _COLUMNS = "SELECT id, name, partitions, created_ms, config, adopted, deleted_ms FROM topics "
 _LIVE = _COLUMNS + "WHERE deleted_ms IS NULL ORDER BY name"
 _DELETED = _COLUMNS + "WHERE deleted_ms IS NOT NULL ORDER BY name, id"
+INHERITED = "inherited"
+"""Noted until logs that came out of a bucket are served: their transactions' coordinator has not come with them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

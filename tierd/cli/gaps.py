@@ -67,7 +67,7 @@ def accept(
         who=who or _me(),
         dry_run=dry_run,
     )
-    _show(reply, as_json=as_json)
+    _show(reply, as_json=as_json, done="would be accepted" if dry_run else "accepted")
     return reply.exit
 
 
@@ -79,14 +79,14 @@ def _me() -> str:
     return f"{user}@{socket.gethostname()}"
 
 
-def _show(reply: Reply, *, as_json: bool) -> None:
+def _show(reply: Reply, *, as_json: bool, done: str = "accepted") -> None:
     """Result: [{topic, partition, start, stop, accepted, why, who, accepted_ms}]; ends are exclusive."""
     if as_json:
         print_json(reply.result)
         return
     for row in reply.result:
         what = f"{row['topic']}-{row['partition']}: offsets {row['start']} to {row['stop'] - 1}: "
-        click.echo(what + (f"accepted by {row['who']}{_when(row)}: {row['why']}" if row["accepted"] else row["why"]))
+        click.echo(what + (f"{done} by {row['who']}{_when(row)}: {row['why']}" if row["accepted"] else row["why"]))
 
 
 def _when(row: dict[str, Any]) -> str:

@@ -12,7 +12,7 @@ from tierd.cli.offline_views import remote_only, with_local
 from tierd.config.resolve import LOCAL_ONLY_TOPICS, TopicDefaults
 from tierd.storage import names
 from tierd.storage.checkpoints import parse_checkpoint
-from tierd.storage.snapshot import parse_snapshot
+from tierd.storage.snapshot import open_transactions, parse_snapshot
 from tierd.storage.view import PartitionView
 from tierd.tiering.catalog import Catalog
 from tierd.tiering.plan import rolled
@@ -51,14 +51,14 @@ def look(
             raise error
         if active and not (directory / names.CLEAN_SHUTDOWN).exists():
             raise StartRefused(f"{directory}: no Kafka has been stopped cleanly there: its active segments may change")
-        flushed = _recovery_points(directory)
+        safe_ends = _safe_ends(directory)
         for name, local in partitions.items():
             if name.topic in LOCAL_ONLY_TOPICS or not _matches(name.topic, patterns):
                 continue
             if name in seen:
                 raise Usage(f"{name} is in {seen[name]} and in {directory}: name the one that counts")
             seen[name] = directory
-            view, why = _view(name, local, layers, catalog, flushed.get(name), active=active)
+            view, why = _view(name, local, layers, catalog, safe_ends.get(name), active=active)
             views += [] if view is None else [view]
             left += [] if why is None else [why]
     if not seen:
@@ -70,10 +70,17 @@ def _matches(topic: str, patterns: Sequence[str]) -> bool:
     return not patterns or any(fnmatchcase(topic, pattern) for pattern in patterns)
 
 
-def _recovery_points(directory: Path) -> dict[TopicPartition, int]:
-    path = directory / names.RECOVERY_POINT_CHECKPOINT
+def _safe_ends(directory: Path) -> dict[TopicPartition, int]:
+    """Up to where each partition is flushed and replicated, as far as checkpoints say."""
+    flushed = _checkpoint(directory / names.RECOVERY_POINT_CHECKPOINT)
+    replicated = _checkpoint(directory / names.REPLICATION_CHECKPOINT)
+    return flushed | {name: min(end, flushed.get(name, end)) for name, end in replicated.items()}
+
+
+def _checkpoint(path: Path) -> dict[TopicPartition, int]:
     try:
-        return dict(parse_checkpoint(path.read_bytes(), str(path)))
+        raw = path.read_bytes()
+        return dict(parse_checkpoint(raw, str(path))) if raw else {}
     except FileNotFoundError:
         return {}  # directories that were copied out of a whole one
 
@@ -83,7 +90,7 @@ def _view(
     local: Local,
     layers: TopicDefaults,
     catalog: Catalog | None,
-    flushed: int | None,
+    safe_to: int | None,
     *,
     active: bool,
 ) -> tuple[PartitionView | None, Left | None]:
@@ -105,11 +112,11 @@ def _view(
     torn = next((one for one in view.closed if one.base < (copied_to or 0) < one.next_base), None)
     if torn is not None:
         return None, Left(name, f"segment {torn.base} has grown since it was imported as an active one")
-    safe = [one for one in view.closed if flushed is None or one.next_base <= flushed]
+    safe = [one for one in view.closed if safe_to is None or one.next_base <= safe_to]
     why = None
     if len(safe) < len(view.closed):
         start = view.closed[len(safe)].base
-        why = Left(name, f"from offset {start} on its writer has not flushed it yet", failed=False)
+        why = Left(name, f"from offset {start} on its writer has not flushed and replicated it yet", failed=False)
         view = replace(view, closed=tuple(safe), active_base=start)
     try:
         return _without_open(view), why
@@ -122,8 +129,8 @@ def _without_open(view: PartitionView) -> PartitionView:
     if not view.closed:
         return view
     entries = parse_snapshot(snapshot_at(view.directory, view.closed, view.closed[-1].next_base))
-    pins = [(one.txn_first_offset, one.producer_id) for one in entries if one.txn_first_offset is not None]
+    pins = open_transactions(entries)
     if not pins:
         return view
-    first, producer = min(pins)
+    first, producer = pins[0]
     return replace(view, last_stable=first, pinned_by=f"a transaction of producer {producer} is open at offset {first}")

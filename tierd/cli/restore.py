@@ -11,7 +11,7 @@ from tierd.base.clock import SystemClock
 from tierd.base.errors import StartRefused, Usage
 from tierd.base.exits import Exit
 from tierd.cli.places import dry_run_option, json_option
-from tierd.cli.restore_bounds import asked_for, bounds_of, check_ids
+from tierd.cli.restore_bounds import asked_for, bounds_of, cautions, check_ids
 from tierd.cli.restore_groups import group_facts, in_words, offsets_topic, write_groups
 from tierd.cli.restore_kafka import FORMATTED, check_formatted, write_bootstrap
 from tierd.cli.restore_registry import register
@@ -99,6 +99,8 @@ def restore(
     with survey(settings, settings.remote.url) as found:
         plan = _cut(make_plan(found, topics), found.bucket, begun)
         check_ids(plan, begun)
+        for line in cautions(plan, asked):
+            click.echo(line, err=True)
         begun = begun.with_ids(one.topic.topic_id for one in plan.topics)
         groups = _groups(found.bucket, plan, begun)
         if dry_run:
@@ -111,7 +113,8 @@ def restore(
         _show(plan, groups, restored, settings.data_dirs[0])
         if not keep_ids:
             click.echo("its topics have new ids: from now on it is another log than the bucket's")
-    return Exit.FAILED if any(not lost.accepted for one in restored for lost in one.lost) else Exit.DONE
+    lacking = any(not lost.accepted for one in restored for lost in one.lost)
+    return Exit.FAILED if lacking or plan.unreadable else Exit.DONE
 
 
 def _cut(plan: Plan, bucket: Bucket, begun: Journal) -> Plan:

@@ -1,7 +1,7 @@
 """What `tierd restore` is told of where to end: `--until TIME`, `--offsets FILE`."""
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from datetime import datetime
 from pathlib import Path
 
@@ -32,6 +32,8 @@ def asked_for(
 
 def moment_ms(text: str) -> int:
     """Milliseconds since 1970 from such a number, or from ISO 8601 with its zone. Raises Usage."""
+    if re.fullmatch(r"\d{10}", text, re.ASCII):
+        raise Usage(f"--until {text}: as milliseconds that is in 1970; if seconds are meant, say {text}000")
     if re.fullmatch(r"\d{1,15}", text, re.ASCII):
         return int(text)
     try:
@@ -103,3 +105,18 @@ def check_ids(plan: Plan, begun: Journal) -> None:
     if begun.asked.keep_ids and later is not None:
         has = f"the bucket holds its offsets to {later.source_end}, this ends at {later.log_end}"
         raise StartRefused(f"{later.name} cannot keep its topic's id: {has}; restore it without --keep-ids")
+
+
+def cautions(plan: Plan, asked: Asked) -> Iterator[str]:
+    """Where the result may be another than whoever *asked* expects, in sentences."""
+    yield from (f"{key} does not parse: records that were deleted may be restored" for key in plan.unreadable)
+    uncut = [one for one in plan.partitions if not one.is_cut]
+    if asked.until_ms is not None and uncut:
+        yield (
+            f"the bucket has nothing from that time on of {', '.join(str(one.name) for one in uncut)}: if"
+            " earlier records of these were never copied, their transactions are restored without them"
+        )
+    who = "kafka-transactions.sh abort ends it, --until leaves it out" if asked.kafka else "tierd's start aborts it"
+    for one in uncut:
+        if one.open_from is not None:
+            yield f"{one.name}: the bucket lacks the end of the transaction at offset {one.open_from}: {who}"

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import click
 
-from tierd.broker.registry import Registry, TopicRow
+from tierd.broker.registry import INHERITED, Registry, TopicRow
 from tierd.config.topic_rules import TopicConfigError, check_overrides
 from tierd.tiering.restore.journal import Journal
 from tierd.tiering.restore.plan import Plan
@@ -30,6 +30,7 @@ def register(path: Path, plan: Plan, begun: Journal, groups: TopicRow | None) ->
             )
         if groups is not None and groups.name not in known:
             registry.add(groups)
+        registry.put(INHERITED, "restore")
     finally:
         registry.close()
 

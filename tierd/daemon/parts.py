@@ -16,7 +16,7 @@ from tierd.broker.homes import Home
 from tierd.broker.local_tier import LocalLog
 from tierd.broker.partitions import Partitions
 from tierd.broker.producer_ids import stay_above
-from tierd.broker.recovering import made_here
+from tierd.broker.recovering import abort_inherited, made_here
 from tierd.broker.registry import Registry, settings_for, topic_id_for
 from tierd.broker.watched import Watched
 from tierd.config.model import Settings
@@ -161,22 +161,15 @@ async def assemble(
     that is. Raises StartRefused."""
     settings, registry, clock = opened.settings, opened.registry, opened.clock
     recovering = recovery.begin(registry, opened.directories, settings.remote.url, asked_for=recover)
-    partitions = Partitions(
-        registry,
-        opened.directories,
-        settings.topic_defaults,
-        clock,
-        node_id=settings.node_id,
-        unusable=opened.unusable,
-    )
-    partitions.load()
-    opened.remember()
+    partitions = _loaded(opened)
     if take_over and recovering is None:
         _want_a_copy(settings, partitions)
     local_epoch = max((partition.log.leader_epoch for partition in partitions), default=-1)
     if settings.remote.url is None:
         await partitions.begin(local_epoch + 1, {}, None)
-        return _broker(opened, partitions, None), None
+        broker = _broker(opened, partitions, None)
+        await abort_inherited(partitions, broker.parts.markers)
+        return broker, None
     local = LocalLog(partitions, opened.clock)
     local.tier = link = _link(opened, local)
     going_on(_looking(clock))
@@ -203,11 +196,27 @@ async def assemble(
         broker = _broker(opened, partitions, link)
         if recovering is not None:
             await recovering.finish(broker, link)
+        await abort_inherited(partitions, broker.parts.markers)
     except BaseException:
         await link.close()
         raise
     local.begin_waiting()
     return broker, link
+
+
+def _loaded(opened: Opened) -> Partitions:
+    settings = opened.settings
+    partitions = Partitions(
+        opened.registry,
+        opened.directories,
+        settings.topic_defaults,
+        opened.clock,
+        node_id=settings.node_id,
+        unusable=opened.unusable,
+    )
+    partitions.load()
+    opened.remember()
+    return partitions
 
 
 def _want_a_copy(settings: Settings, partitions: Partitions) -> None:

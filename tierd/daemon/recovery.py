@@ -13,7 +13,7 @@ from tierd.base.errors import RemoteUnavailable, StartRefused
 from tierd.broker.broker import Broker
 from tierd.broker.partitions import Partitions
 from tierd.broker.recovering import restore_groups, take_topics
-from tierd.broker.registry import Registry, TopicRow
+from tierd.broker.registry import INHERITED, Registry, TopicRow
 from tierd.daemon.kept_files import KeptFiles
 from tierd.remote.view import ClaimState
 from tierd.storage.directory import LogDirectory
@@ -51,6 +51,7 @@ class Recovery:
             if restored.clamped or restored.dropped:
                 facts = {"moved back": restored.clamped, "of topics that are gone": restored.dropped}
                 log.warning("some offsets of groups lay behind what the bucket has", extra=facts)
+        self.registry.put(INHERITED, "recovery")
         self.registry.put(_NOTE, _DONE)
         log.info("recovered from the bucket", extra={"partitions": len(partitions)})
 
@@ -90,7 +91,7 @@ def _refuse_data(registry: Registry, directories: Iterable[LogDirectory]) -> Non
 
 
 def _rows(topics: Iterable[TopicState]) -> list[TopicRow]:
-    """The living ones. Of whom nobody says whether he was adopted, nothing goes."""
+    """The living ones. One without a topic file counts as adopted, so that no retention applies to it."""
     return [
         TopicRow(
             id=topic.topic_id,

@@ -135,6 +135,10 @@ class Catalog(TopicRows):
         )
         return sorted(self._rows(query))
 
+    def under_key(self, key_id: str, most: int) -> list[CatalogSegment]:
+        """Some committed segments that are encrypted under it."""
+        return self._segments(f"WHERE key_id = ? {_READABLE}LIMIT ?", (key_id, most))
+
     def under_other_keys(self, key_id: str) -> list[CatalogSegment]:
         """Committed segments that are encrypted under another key than this one, by partition."""
         where = f"WHERE key_id IS NOT NULL AND key_id <> ? {_READABLE}ORDER BY topic_id, partition, base"

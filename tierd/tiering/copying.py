@@ -24,7 +24,7 @@ from tierd.tiering.tries import Tries
 
 log = logging.getLogger(__name__)
 
-_UNCLEANED_LOOK_S = 10.0
+_RIPENING_LOOK_S = 10.0
 _PASSED_MS = 1000
 """No more often retention is asked to let one partition's next segment go."""
 
@@ -83,8 +83,8 @@ class Copying:
         self._queue: OrderedDict[PartitionId, None] = OrderedDict()
         self._attempts: dict[PartitionId, Attempt] = {}
         self._running: set[asyncio.Task[None]] = set()
-        self._uncleaned: set[PartitionId] = set()
-        self._uncleaned_timer: asyncio.TimerHandle | None = None
+        self._ripening: set[PartitionId] = set()
+        self._ripening_timer: asyncio.TimerHandle | None = None
         self.totals = Totals()
         self._counting = threading.Lock()
 
@@ -191,7 +191,7 @@ class Copying:
     def _facts(self, part: PartitionId) -> CopyFacts:
         row = self._state.catalog.partition(part)
         attempt = self._attempts.get(part, Attempt())
-        store = self._state.bucket.store
+        store, limits = self._state.bucket.store, self._state.bucket.limits
         return CopyFacts(
             claim=self._state.claim.state,
             copied_to=row.copied_to if row else None,
@@ -199,6 +199,7 @@ class Copying:
             copying=attempt.segment.base if attempt.segment else None,
             copying_ms=self._state.clock.monotonic_ms() - attempt.begun_ms,
             silent_ms=store.calls.silent_ms if isinstance(store, WatchedStore) and store.calls.refusal is None else 0,
+            quota=None if limits is None else limits.holding_copies,
             retrying=None if attempt.error is None else _failures(attempt),
             passed_to=passed_to(self._state, self._state.views[part], row.copied_to if row else None),
             paused=None if self._state.paused is None else str(self._state.paused),
@@ -232,16 +233,16 @@ class Copying:
         self._on_passed(part)
 
     def _look_again(self, part: PartitionId, waiting: Waiting | None) -> None:
-        """What waits for its cleaning does not wait for ever: time alone may make it ready."""
-        if waiting is None or waiting.reason != "uncleaned":
+        """Time alone may make it ready."""
+        if waiting is None or waiting.reason not in ("uncleaned", "lag"):
             return
-        self._uncleaned.add(part)
-        if self._uncleaned_timer is None:
-            self._uncleaned_timer = asyncio.get_running_loop().call_later(_UNCLEANED_LOOK_S, self._look_at_uncleaned)
+        self._ripening.add(part)
+        if self._ripening_timer is None:
+            self._ripening_timer = asyncio.get_running_loop().call_later(_RIPENING_LOOK_S, self._look_at_ripening)
 
-    def _look_at_uncleaned(self) -> None:
-        self._uncleaned_timer = None
-        parts, self._uncleaned = self._uncleaned, set()
+    def _look_at_ripening(self) -> None:
+        self._ripening_timer = None
+        parts, self._ripening = self._ripening, set()
         self._queue.update(dict.fromkeys(parts))
         self._pump()
 
@@ -342,8 +343,8 @@ class Copying:
 
     async def close(self) -> None:
         """*state.stopping* is set and the store is closed: copies give up soon; wait for them."""
-        if self._uncleaned_timer is not None:
-            self._uncleaned_timer.cancel()
+        if self._ripening_timer is not None:
+            self._ripening_timer.cancel()
         for attempt in self._attempts.values():
             if attempt.timer is not None:
                 attempt.timer.cancel()

@@ -58,7 +58,7 @@ async def equip(
     plain = open_store(remote.url, remote, disk=disk, clock=clock, meter=usage.meter, limits=limits)
     store = WatchedStore(around(plain.store), clock)
     limits.told.append(store.calls.went_on)
-    return Equipment(lock_fd, catalog, usage, store, Bucket(store, plain.keys, plain.url, ring), limits)
+    return Equipment(lock_fd, catalog, usage, store, Bucket(store, plain.keys, plain.url, ring, limits), limits)
 
 
 def open_catalog(path: Path) -> Catalog:

@@ -13,6 +13,7 @@ from tierd.remote.keys import Keys, ObjectKind, SegmentName, SegmentObject
 from tierd.remote.manifest import Manifest, parse_manifest
 from tierd.remote.pages import HeadEntry
 from tierd.remote.ranges import ByteRange
+from tierd.remote.reread import reread
 from tierd.remote.store import ObjectInfo, ObjectStore
 from tierd.tiering.lifecycle import CopyState
 from tierd.tiering.rows import NO_LAYOUT, CatalogSegment
@@ -87,16 +88,20 @@ def _from_manifest(
     store: ObjectStore, name: SegmentName, stem: str, log_info: ObjectInfo, indexes: ObjectInfo
 ) -> CatalogSegment | None:
     key = stem + ObjectKind.MANIFEST
-    try:
+
+    def read() -> tuple[ObjectInfo, bytes, Manifest]:
         info, raw = store.get_with_info(key)
         manifest = parse_manifest(raw, key)
+        if not _fits(manifest, name, log_info, indexes):
+            raise CorruptFile(key, 0, "the manifest and its objects disagree")
+        return info, raw, manifest
+
+    try:
+        info, raw, manifest = reread(read)
     except NotFound:
         return None
-    except CorruptFile:
-        log.exception("a manifest does not parse: its segment counts as missing", extra={"key": key})
-        return None
-    if not _fits(manifest, name, log_info, indexes):
-        log.error("a manifest and its objects disagree: the segment counts as missing", extra={"key": key})
+    except CorruptFile as error:
+        log.error("a segment counts as missing: %s", error)
         return None
     extras = from_metadata(info.metadata)
     entry = HeadEntry(

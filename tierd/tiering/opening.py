@@ -27,6 +27,7 @@ from tierd.tiering.catalog import Catalog
 from tierd.tiering.choice import RunStart
 from tierd.tiering.divergence import outside
 from tierd.tiering.intake import Found, list_segments
+from tierd.tiering.keys import try_keys
 from tierd.tiering.lifecycle import CopyState
 from tierd.tiering.losses import Losses
 from tierd.tiering.options import OpenRequest, TopicState
@@ -126,6 +127,7 @@ class Survey:
         newer = self._take_topics(request.topics if request.claimed is None else (), request.registry_epoch)
         self._rotten = {}
         parts = self._take_in(request, claims)
+        try_keys(self.catalog, self.bucket)
         losers = tuple(row for part in parts for row in part.losers)
         self._settle_started({row.remote.segment_id for row in losers})
         outside = () if request.claimed is not None else self._outside(request)

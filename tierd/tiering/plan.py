@@ -29,6 +29,8 @@ class CopyFacts:
     """For so long."""
     silent_ms: int = 0
     """So long the bucket has answered nobody."""
+    quota: str | None = None
+    """The setting whose limit transfers wait for."""
     retrying: str | None = None
     """Why the last try failed and when the next one begins, in words."""
     passed_to: int = 0
@@ -36,7 +38,7 @@ class CopyFacts:
     paused: str | None = None
     """Why no partition at all is copied, in words."""
     now_ms: int = 0
-    """Wall clock; says how long a compacted segment has waited for its cleaning."""
+    """Wall clock; says how long a segment has waited."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +68,12 @@ def plan_copy(view: PartitionView, state: CopyFacts) -> CopyPlan:
         return CopyPlan((), blocked)
     ready: list[SegmentView] = []
     for segment in pending:
-        waiting = _passed(segment, state) or _not_yet(view, segment) or _uncleaned(view, segment, state.now_ms)
+        waiting = (
+            _passed(segment, state)
+            or _not_yet(view, segment)
+            or _uncleaned(view, segment, state.now_ms)
+            or _lagging(view, segment, state.now_ms)
+        )
         if waiting is not None:
             return CopyPlan(tuple(ready), waiting)
         ready.append(segment)
@@ -121,6 +128,8 @@ def why_waiting(view: PartitionView, state: CopyFacts) -> Waiting | None:
         under_way = f"segment {state.copying} is on its way for {state.copying_ms // 1000} s"
         if state.silent_ms >= HUNG_MS:
             return Waiting("hung", f"{under_way}; the bucket has not answered for {state.silent_ms // 1000} s")
+        if state.quota is not None:
+            return Waiting("quota", f"{under_way}, as fast as {state.quota} lets it")
         return Waiting("copying", under_way)
     if state.retrying is not None:
         return Waiting("retrying", state.retrying)
@@ -170,6 +179,14 @@ def _uncleaned(view: PartitionView, segment: SegmentView, now_ms: int) -> Waitin
         return None
     until = "" if limit_ms is None else f", for {limit_ms} ms after its last append at most"
     return Waiting("uncleaned", f"segment {segment.base} waits for its cleaning{until}")
+
+
+def _lagging(view: PartitionView, segment: SegmentView, now_ms: int) -> Waiting | None:
+    """By append time, and not one in the future: no wrong clock keeps a segment from the bucket."""
+    age_ms, lag_ms = now_ms - segment.append_ms, view.settings.tierd_copy_lag_ms
+    if not 0 <= age_ms < lag_ms:
+        return None
+    return Waiting("lag", f"tierd.copy.lag.ms keeps segment {segment.base} for {(lag_ms - age_ms) // 1000} s more")
 
 
 def _behind_closed(view: PartitionView, ready: Sequence[SegmentView]) -> Waiting | None:

@@ -12,7 +12,7 @@ from itertools import groupby
 
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.remote.crc import crc32c
-from tierd.remote.errors import NotFound, PreconditionFailed
+from tierd.remote.errors import KeyMissing, NotFound, PreconditionFailed
 from tierd.remote.manifest import parse_manifest, with_data_key
 from tierd.tiering.rows import CatalogSegment
 from tierd.tiering.state import COMMIT_WITHIN_MS, TierState
@@ -71,7 +71,7 @@ class Rotation:
     async def _rotate(self, active: str, report: Report) -> VerbResult:
         rows = self._state.catalog.under_other_keys(active)
         done: list[CatalogSegment] = []
-        failed: list[CorruptFile] = []
+        failed: list[CorruptFile | KeyMissing] = []
         total = sum(row.remote.log_bytes for row in rows)
         outcome, detail = Outcome.DONE, ""
         for batch in _batches(rows):
@@ -84,7 +84,7 @@ class Rotation:
             work = [self._state.blocking(partial(self._rewrap, row, active)) for row in batch]
             results = await asyncio.gather(*work, return_exceptions=True)
             for row, result in zip(batch, results, strict=True):
-                if isinstance(result, CorruptFile):
+                if isinstance(result, CorruptFile | KeyMissing):
                     failed.append(result)
                 elif isinstance(result, RemoteUnavailable):
                     outcome, detail = Outcome.UNAVAILABLE, str(result)

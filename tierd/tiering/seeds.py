@@ -1,42 +1,88 @@
 """What a log that begins anew at the copied end has to remember: producers and leader epochs, out of the bucket."""
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import TypeVar
 
 from tierd.base.errors import CorruptFile
 from tierd.remote.body import body_of
-from tierd.remote.errors import NotFound, RequestRefused
+from tierd.remote.errors import NotFound, ObjectArchived, RequestRefused
 from tierd.remote.manifest import parse_manifest
 from tierd.remote.open import Bucket
+from tierd.remote.reread import reread
 from tierd.storage.epochs import EpochEntry, encode_epochs, parse_epochs
-from tierd.storage.snapshot import encode_snapshot, parse_snapshot
+from tierd.storage.producers import Producers
+from tierd.storage.replay import take_in
+from tierd.storage.snapshot import ProducerEntry, encode_snapshot, parse_snapshot
 from tierd.storage.view import Seed
+from tierd.tiering.batches import remote_batches
 from tierd.tiering.segments import RemoteSegment
 
 log = logging.getLogger(__name__)
 
+T = TypeVar("T")
+
+_REPLAYED = 3
+"""Most segments that are read whole in the place of their snapshots."""
+
 
 def seed_of(bucket: Bucket, segments: Sequence[RemoteSegment]) -> Seed:
     """At the end of *segments*, all that are committed of a partition, ascending: from the last one that has objects.
-    Where these are lost or damaged the producers are, and old ones are new ones, as in Kafka. Blocking.
+    Where its snapshot is lost or damaged, from an earlier one and the batches since. Blocking.
 
-    Raises RemoteUnavailable; KeyMissing, which is one, too.
+    Raises RemoteUnavailable; KeyMissing, which is one, too; ObjectArchived.
     """
     with_objects = [segment for segment in segments if segment.size_bytes]
-    if not with_objects:
-        return Seed(snapshot=encode_snapshot([]), leader_epochs=encode_epochs([]))
-    last = with_objects[-1]
+    entries: list[ProducerEntry] = []
+    since: list[RemoteSegment] = []
+    for segment in reversed(with_objects[-_REPLAYED:]):
+        seed = _unless_lost(partial(read_seed, bucket, segment))
+        if seed is not None and not since:
+            return seed
+        if seed is not None:
+            entries = parse_snapshot(seed.snapshot)
+            break
+        since.insert(0, segment)
+    for segment in since:
+        entries = _unless_lost(partial(reread, partial(_replayed, bucket, segment, entries))) or entries
+    return seed_from(entries, with_objects)
+
+
+def seed_from(producers: Iterable[ProducerEntry], segments: Sequence[RemoteSegment]) -> Seed:
+    """With the epochs that the segments' manifests say."""
+    starts: dict[int, int] = {}
+    for segment in segments:
+        for one in segment.epochs:
+            starts.setdefault(one.epoch, one.start)
+    epochs = [EpochEntry(epoch, start) for epoch, start in sorted(starts.items())]
+    return Seed(snapshot=encode_snapshot(list(producers)), leader_epochs=encode_epochs(epochs))
+
+
+def _unless_lost(read: Callable[[], T]) -> T | None:
     try:
-        return read_seed(bucket, last)
+        return read()
+    except ObjectArchived:
+        raise
     except (NotFound, RequestRefused, CorruptFile) as error:
-        facts = {"topic": last.topic, "partition": last.part.partition, "why": str(error)}
-        log.error("what the bucket knew of earlier producers is lost", extra=facts)
-        return Seed(snapshot=encode_snapshot([]), leader_epochs=encode_epochs(_epochs(with_objects)))
+        log.error("what an object knew of earlier producers is lost: %s", error)
+        return None
+
+
+def _replayed(bucket: Bucket, segment: RemoteSegment, before: Iterable[ProducerEntry]) -> list[ProducerEntry]:
+    producers = Producers.from_entries(before, 0)
+    for _, header, batch in remote_batches(bucket, segment):
+        take_in(producers, header, batch, 0)
+    return producers.entries()
 
 
 def read_seed(bucket: Bucket, last: RemoteSegment) -> Seed:
     """What *last*, which has objects, carries of its end. Raises CorruptFile when it does not parse, KeyMissing, and
     what the store raises."""
+    return reread(partial(_read_once, bucket, last))
+
+
+def _read_once(bucket: Bucket, last: RemoteSegment) -> Seed:
     snapshot, epochs = last.layout.producer_snapshot, last.layout.leader_epoch
     raw = bucket.store.get(last.indexes_key, snapshot.start, epochs.stop)
     if len(raw) != epochs.stop - snapshot.start:
@@ -52,12 +98,3 @@ def read_seed(bucket: Bucket, last: RemoteSegment) -> Seed:
     parse_snapshot(found.snapshot, last.indexes_key)
     parse_epochs(found.leader_epochs, last.indexes_key)
     return found
-
-
-def _epochs(segments: Sequence[RemoteSegment]) -> list[EpochEntry]:
-    """As the segments' own manifests say them."""
-    starts: dict[int, int] = {}
-    for segment in segments:
-        for one in segment.epochs:
-            starts.setdefault(one.epoch, one.start)
-    return [EpochEntry(epoch, start) for epoch, start in sorted(starts.items())]

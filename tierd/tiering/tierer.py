@@ -14,7 +14,7 @@ from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile, DiskFull, RemoteUnavailable, StartRefused
 from tierd.base.ids import PartitionId, Uuid
 from tierd.config.state_files import PAUSED, SET_ASIDE
-from tierd.remote.errors import RequestRefused
+from tierd.remote.errors import ObjectArchived, RequestRefused
 from tierd.remote.keys import Series
 from tierd.remote.open import Bucket
 from tierd.remote.view import ClaimState, RemoteStatus
@@ -42,7 +42,7 @@ from tierd.tiering.publish import Publisher
 from tierd.tiering.retention import Retention
 from tierd.tiering.room import Room
 from tierd.tiering.rotation import Rotation
-from tierd.tiering.seeds import seed_of
+from tierd.tiering.seeds import seed_from, seed_of
 from tierd.tiering.state import TierState
 from tierd.tiering.status import sentences, statuses
 from tierd.tiering.sweep import Sweep
@@ -329,8 +329,12 @@ class Tierer:
 
     async def seed(self, part: PartitionId) -> Seed:
         """Snapshot and epochs at the copied end. Raises RemoteUnavailable."""
-        rows = self.state.catalog.segments(part, CopyState.COPY_FINISHED)
-        return await self.state.blocking(lambda: seed_of(self.state.bucket, [row.remote for row in rows]))
+        segments = [row.remote for row in self.state.catalog.segments(part, CopyState.COPY_FINISHED)]
+        try:
+            return await self.state.blocking(lambda: seed_of(self.state.bucket, segments))
+        except ObjectArchived as error:
+            log.error("earlier producers are not known, and count as new ones: %s", error)
+            return seed_from((), segments)
 
     async def kept_file(self, series: Series) -> bytes | None:
         """The newest file of a series. Raises CorruptFile, RemoteUnavailable."""

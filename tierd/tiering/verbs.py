@@ -21,7 +21,7 @@ _TRIES = 3
 """So many failures in a row, the last one during the verb, and the verb says that the bucket does not answer."""
 _ANSWER_S = 10
 """A bucket that says nothing for so long counts as one that does not answer."""
-_STUCK = frozenset({"pinned", "paused", "lost", "uncleaned"})
+_STUCK = frozenset({"pinned", "paused", "lost", "uncleaned", "lag"})
 
 _UNSEEN = (
     "who reads the bucket alone sees some of it later: not every head or topic file could be written (see the log)"

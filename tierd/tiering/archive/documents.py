@@ -7,6 +7,7 @@ from typing import Generic, TypeVar
 
 from tierd.base.errors import CorruptFile
 from tierd.remote.errors import NotFound
+from tierd.remote.reread import reread
 from tierd.remote.store import ObjectInfo
 
 log = logging.getLogger(__name__)
@@ -16,20 +17,22 @@ T = TypeVar("T")
 
 @dataclass(slots=True)
 class Documents(Generic[T]):
-    """Objects of one kind by key. *read* may raise NotFound, and CorruptFile: then the object counts as not there."""
+    """Objects of one kind by key. *read* may raise NotFound, and CorruptFile: then what it said last still counts."""
 
     read: Callable[[str], T | None]
-    _known: dict[str, tuple[str, T | None]] = field(default_factory=dict)
-    """With the ETag that it had when it was read."""
+    unreadable: tuple[str, ...] = ()
+    """Keys of those that did not parse at the last look; each look tries them again."""
+    _known: dict[str, tuple[str | None, T | None]] = field(default_factory=dict)
+    """With the ETag that it had when it was read; None: it did not parse."""
 
     def look(self, listed: Iterable[ObjectInfo]) -> dict[str, T]:
         """All of those *listed*, which are all that there are. Raises RemoteUnavailable."""
-        now: dict[str, tuple[str, T | None]] = {}
+        now: dict[str, tuple[str | None, T | None]] = {}
         for info in listed:
             before = self._known.get(info.key)
             same = before is not None and before[0] == info.etag
-            now[info.key] = before if before is not None and same else (info.etag, self._one(info.key))
-        self._known = now
+            now[info.key] = before if before is not None and same else self._one(info)
+        self._known, self.unreadable = now, tuple(key for key, (etag, _) in now.items() if etag is None)
         return {key: value for key, (_, value) in now.items() if value is not None}
 
     def last(self, key: str) -> T | None:
@@ -41,11 +44,12 @@ class Documents(Generic[T]):
         found = self._known.get(key)
         return None if found is None else found[0]
 
-    def _one(self, key: str) -> T | None:
+    def _one(self, info: ObjectInfo) -> tuple[str | None, T | None]:
         try:
-            return self.read(key)
+            return info.etag, reread(lambda: self.read(info.key))
         except NotFound:
-            return None
+            return info.etag, None
         except CorruptFile as error:
-            log.error("an object does not parse, what the segments say counts: %s", error)
-            return None
+            if info.key not in self.unreadable:
+                log.error("an object does not parse: %s", error)
+            return None, self.last(info.key)

@@ -85,13 +85,13 @@ class Keeper:
             raise StartRefused(f"{self._survey.bucket.url} holds nothing that can be served: check --remote")
         self._news = News()
         self._some.clear()
-        self._say(self._survey.lacks)
+        self._say(self._survey.trouble)
         return tuple(self._shown.values())
 
     async def catch_up(self) -> None:
         """In the place of `open` where the broker does not wait for it: all topics are news. Raises as that."""
         await self._look()
-        self._say(self._survey.lacks)
+        self._say(self._survey.trouble)
 
     async def run(self, *, by_heads: bool = False) -> None:
         """Raises what nobody expected. *by_heads*: see `Survey.look`; once a day all is listed all the same."""
@@ -106,7 +106,7 @@ class Keeper:
                 self._has_failed(error)
             else:
                 self._failing.well("look")
-                self._say(self._survey.lacks)
+                self._say(self._survey.trouble)
 
     def tell_traps(self) -> None:
         """In a thread: what is set on the bucket and takes objects away from readers."""

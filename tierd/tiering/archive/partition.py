@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.spans import Awaited, Span, runs, uncovered
-from tierd.remote.errors import KeyMissing, NotFound
+from tierd.remote.errors import KeyMissing, NotFound, ObjectArchived
 from tierd.remote.heads import Head
 from tierd.remote.keys import ObjectKind, SegmentName
 from tierd.remote.manifest import EpochStart, parse_manifest
@@ -16,7 +16,7 @@ from tierd.remote.open import Bucket
 from tierd.remote.pages import HeadEntry
 from tierd.remote.view import ArchivedPartition, RemotePartition
 from tierd.storage.epochs import parse_epochs
-from tierd.storage.snapshot import parse_snapshot
+from tierd.storage.snapshot import open_transactions, parse_snapshot
 from tierd.storage.view import Seed
 from tierd.tiering.archive.lineage import belongs, holes, newest, told, without_contained
 from tierd.tiering.catalog import Catalog
@@ -45,6 +45,8 @@ class Taken:
     """Offsets [start, stop) that whoever writes next will leave as they are: below log start, or in whole segments that
     the head names. Ascending."""
     head: Head | None = None
+    for_now: bool = False
+    """Something could not be read: the next look tries again, although the same objects are listed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +56,8 @@ class History:
     epochs: tuple[EpochStart, ...] = ()
     open_from: int | None = None
     """Where the oldest transaction begins that had not ended there; None: all had."""
+    for_now: bool = False
+    """That segment cannot be read yet: its key is missing, or it has to be thawed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +73,8 @@ class PartitionLook:
         rows = self._rows(listed, head, known)
         counting, history = self._counting(part, rows, head, runs)
         gone, rearranged = self._remember(part, rows, counting, known)
-        end = self._end([found for found in listed if found.name.segment_id not in rows], counting, head)
+        broken = [found for found in listed if found.name.segment_id not in rows]
+        end = self._end(broken, counting, head)
         shown = _shown(part, counting, history, head, end)
         if head is not None and head.node is not None:
             shown = replace(shown, awaited=tuple(self._awaited(shown.remote.lost, counting, head)))
@@ -80,6 +85,7 @@ class PartitionLook:
             rearranged,
             () if head is None else _settled(counting, head),
             head,
+            history.for_now or any(found.committed for found in broken),
         )
 
     def _awaited(self, lost: Sequence[Span], counting: Sequence[CatalogSegment], head: Head) -> Iterator[Awaited]:
@@ -89,7 +95,7 @@ class PartitionLook:
                 open_from = _open_from(
                     seed_of(self.bucket, [row.remote for row in counting if row.remote.base < start])
                 )
-            except KeyMissing:
+            except (KeyMissing, ObjectArchived):
                 open_from = None  # nobody reads that segment either
             yield Awaited(start, stop, start if open_from is None else open_from)
 
@@ -151,9 +157,9 @@ class PartitionLook:
         others = sorted((row.remote for row in rows if row is not last), key=lambda one: one.base)
         try:
             seed = seed_of(self.bucket, [*others, last.remote])
-        except KeyMissing as error:  # what is not encrypted must do until it is there
+        except (KeyMissing, ObjectArchived) as error:
             log.warning("epochs of a partition are those of its manifests: %s", error)
-            return History(told(rows))
+            return History(told(rows), for_now=True)
         found = [(entry.epoch, entry.start_offset) for entry in parse_epochs(seed.leader_epochs)]
         open_from = _open_from(seed)
         self.catalog.put(key, json.dumps({"segment": segment_id, "epochs": found, "open_from": open_from}))
@@ -205,8 +211,7 @@ class PartitionLook:
 
 
 def _open_from(seed: Seed) -> int | None:
-    firsts = (one.txn_first_offset for one in parse_snapshot(seed.snapshot))
-    return min((first for first in firsts if first is not None), default=None)
+    return next((first for first, _ in open_transactions(parse_snapshot(seed.snapshot))), None)
 
 
 def _settled(counting: Sequence[CatalogSegment], head: Head) -> tuple[tuple[int, int], ...]:

@@ -134,14 +134,18 @@ class Survey:
         return self.catalog.get(ARCHIVE) is not None
 
     @property
-    def lacks(self) -> str | None:
-        """Which keys the ring lacks, in a sentence; as far as the last look has shown."""
-        missing = sorted(self.catalog.key_uses().keys() - self.bucket.ring.ids)
-        return (
-            f"remote.encryption.key.files lacks {', '.join(missing)}: segments under it are not read"
-            if missing
-            else None
-        )
+    def unreadable(self) -> tuple[str, ...]:
+        """Keys of claims, topic files and heads that did not parse at the last look."""
+        return (*self._claims.unreadable, *self._files.unreadable, *self._heads.unreadable)
+
+    @property
+    def trouble(self) -> str | None:
+        """What the last look could not read, in a sentence."""
+        if missing := sorted(self.catalog.key_uses().keys() - self.bucket.ring.ids):
+            return f"remote.encryption.key.files lacks {', '.join(missing)}: segments under it are not read"
+        if keys := self.unreadable:
+            return f"{len(keys)} objects do not parse, {keys[0]} first: records that were deleted may be served"
+        return None
 
     def _check_archive(self) -> None:
         found, known = read_archive(self.bucket.store, self.bucket.keys), self.catalog.get(ARCHIVE)
@@ -156,7 +160,11 @@ class Survey:
     def _unchanged(self, heads: Mapping[PartitionId, Head]) -> dict[PartitionId, Taken]:
         if self._taken.keys() - heads.keys():
             return {}
-        return {part: taken for part, (_, taken) in self._taken.items() if heads[part] is self.heads.get(part)}
+        return {
+            part: taken
+            for part, (_, taken) in self._taken.items()
+            if heads[part] is self.heads.get(part) and not taken.for_now
+        }
 
     def _segments(self, only: Iterable[Head] | None) -> dict[PartitionId, list[Found]]:
         """Every stem of every topic, or *only* of these partitions, by partition and base."""
@@ -178,7 +186,7 @@ class Survey:
         objects = [(info.key, info.size, info.etag) for found in listed for info in found.objects.values()]
         made_of = hash((tuple(objects), tuple(runs), self._etag_of(head)))
         before = self._taken.get(part)
-        if before is not None and before[0] == made_of:
+        if before is not None and before[0] == made_of and not before[1].for_now:
             return before[1]
         taken = PartitionLook(self.bucket, self.catalog).take(part, listed, head, runs)
         self._note(part, listed[0].name.topic if listed else head.topic if head else "", taken.shown)

@@ -5,6 +5,7 @@ from array import array
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import TypeVar
 
 from crc32c import crc32c
@@ -77,13 +78,15 @@ class Fetcher:
         return self._twice(lambda: self._extent(segment, extent))
 
     def indexes(
-        self, segment: RemoteSegment, parts: Sequence[ByteRange], parse: Callable[[list[bytes]], T]
+        self, segment: RemoteSegment, parts: Sequence[ByteRange], parse: Callable[[list[bytes]], T], *, checked: bool
     ) -> tuple[list[bytes], T]:
-        """*parts* (ascending) of the segment's `.indexes`, with one GET, and what *parse* makes of them."""
+        """*parts* (ascending) of its `.indexes`, and what *parse* makes of them. *checked*: see `_checked`."""
         span = ByteRange(parts[0].start, parts[-1].stop)
 
         def once() -> tuple[list[bytes], T]:
-            raw = self._get(segment.indexes_key, segment.indexes_etag, span)
+            raw = (
+                self._checked(segment, span) if checked else self._get(segment.indexes_key, segment.indexes_etag, span)
+            )
             stored = [(raw[part.start - span.start : part.stop - span.start], part.start) for part in parts]
             if segment.key_id is not None:
                 transform = self._bodies.of(segment).transform
@@ -92,6 +95,23 @@ class Fetcher:
             return found, parse(found)
 
         return self._twice(once)
+
+    def _checked(self, segment: RemoteSegment, span: ByteRange) -> bytes:
+        """Neither a range nor a transaction index has a checksum, and one wrong bit there shows aborted records as
+        committed: the whole object is held against its CRC-32C; where nobody has kept one, two reads must agree."""
+        key, aborts = segment.indexes_key, segment.layout.transaction
+        get = partial(self._get, key, segment.indexes_etag)
+        if segment.key_id is not None:
+            return get(span)  # each part is sealed
+        if segment.indexes_crc is not None:
+            whole = get(ByteRange(0, segment.indexes_bytes))
+            if crc32c(whole) != segment.indexes_crc:
+                raise CorruptFile(key, 0, "its CRC-32C is not the one that was stored")
+            return whole[span.start : span.stop]
+        raw = get(span)
+        if aborts is not None and aborts.start < span.stop and get(span) != raw:
+            raise CorruptFile(key, span.start, "two reads give other bytes")
+        return raw
 
     def _twice(self, once: Callable[[], T]) -> T:
         try:

@@ -155,10 +155,7 @@ class RemoteIndexes:
             if found is not None:
                 return found
         try:
-            if segment.indexes_bytes <= self._whole_bytes and part is not Part.PRODUCERS:
-                files, loaded = await loop.run_in_executor(self._threads, self._fetch_whole, segment, where, parse)
-            else:
-                files, loaded = await loop.run_in_executor(self._threads, self._fetch_part, segment, part, where, parse)
+            files, loaded = await loop.run_in_executor(self._threads, self._fetch, segment, part, where, parse)
         except SegmentGone:
             raise
         except CorruptFile as error:
@@ -183,10 +180,17 @@ class RemoteIndexes:
             self._cache.drop(file)
         return found
 
-    def _fetch_part(
+    def _fetch(
         self, segment: RemoteSegment, part: Part, where: ByteRange, parse: Callable[[bytes], _Loaded]
     ) -> tuple[list[tuple[str, int]], _Loaded]:
-        (raw,), loaded = self._fetcher.indexes(segment, [where], lambda raws: parse(raws[0]))
+        vital = part is Part.TRANSACTION
+        if segment.indexes_bytes <= self._whole_bytes and part is not Part.PRODUCERS:
+            try:
+                return self._fetch_whole(segment, where, parse)
+            except CorruptFile as error:  # a sparse index is only a hint, and may be sound itself
+                if vital or isinstance(error, SegmentGone):
+                    raise
+        (raw,), loaded = self._fetcher.indexes(segment, [where], lambda raws: parse(raws[0]), checked=vital)
         return [self._write(segment, part, raw)], loaded
 
     def _fetch_whole(
@@ -194,7 +198,9 @@ class RemoteIndexes:
     ) -> tuple[list[tuple[str, int]], _Loaded]:
         parts = [(part, at) for part, at in _parts(segment) if at is not None and at.length]
         number = [at for _, at in parts].index(where)
-        raws, loaded = self._fetcher.indexes(segment, [at for _, at in parts], lambda raws: parse(raws[number]))
+        raws, loaded = self._fetcher.indexes(
+            segment, [at for _, at in parts], lambda raws: parse(raws[number]), checked=True
+        )
         return [self._write(segment, part, raw) for (part, _), raw in zip(parts, raws, strict=True)], loaded
 
     def _write(self, segment: RemoteSegment, part: Part, raw: bytes) -> tuple[str, int]:

@@ -12,7 +12,8 @@ from tierd.storage.scan import SegmentScan, pread
 from tierd.storage.snapshot import encode_snapshot
 from tierd.storage.sparse import OffsetEntries, TimeEntries
 from tierd.storage.txnindex import encode_txn_index, parse_txn_index
-from tierd.tiering.restore.pieces import Piece, batches_of
+from tierd.tiering.batches import batches_of
+from tierd.tiering.restore.pieces import Piece
 
 
 def cut_off(disk: Disk, path: Path, piece: Piece, files: IndexFiles, producers: Producers) -> dict[Suffix, bytes]:

@@ -15,7 +15,8 @@ from tierd.base.ids import PartitionId
 from tierd.remote.errors import NotFound
 from tierd.remote.open import Bucket
 from tierd.storage.snapshot import ProducerEntry
-from tierd.tiering.restore.pieces import Piece, producers_before, remote_batches, snapshot_at_end
+from tierd.tiering.batches import remote_batches
+from tierd.tiering.restore.pieces import Piece, producers_before, snapshot_at_end
 from tierd.tiering.restore.plan import PartitionPlan
 from tierd.tiering.restore.run import Progress
 from tierd.tiering.restore.transactions import SPREAD_MS, Transaction, settle

@@ -1,25 +1,17 @@
 """What is made of each segment, and what producers were known where a piece begins. Blocking."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
 from tierd.base.errors import CorruptFile
-from tierd.remote.body import body_of
 from tierd.remote.open import Bucket
-from tierd.storage.header import BatchHeader
 from tierd.storage.producers import Producers
 from tierd.storage.replay import take_in
-from tierd.storage.scan import SegmentScan
 from tierd.storage.snapshot import ProducerEntry, parse_snapshot
+from tierd.tiering.batches import remote_batches
 from tierd.tiering.seeds import read_seed
 from tierd.tiering.segments import RemoteSegment
-from tierd.tiering.verify.content import Pieces
-from tierd.tiering.verify.look import read_manifest
-from tierd.tiering.verify.segment import LogStream
-
-Batches = Iterable[tuple[int, BatchHeader, bytes | memoryview]]
-"""(position, header, bytes); the bytes of control batches only, else none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,23 +43,6 @@ def piece_below(bucket: Bucket, segment: RemoteSegment, stop: int) -> Piece:
                 raise CorruptFile(segment.stem, position, f"no batch ends at {stop}, where another segment begins")
             return Piece(segment, stop, position)
     return Piece(segment, stop, segment.size_bytes)
-
-
-def batches_of(scan: SegmentScan) -> Iterator[tuple[int, BatchHeader, bytes | memoryview]]:
-    """Raises CorruptFile where the segment is not good to its end."""
-    for position, header in scan:
-        yield position, header, scan.batch(header) if header.control else b""
-    scan.require_whole()
-
-
-def remote_batches(bucket: Bucket, segment: RemoteSegment, size_bytes: int | None = None) -> Batches:
-    """Of the segment, or of its first *size_bytes*. Raises NotFound, CorruptFile, KeyMissing, RemoteUnavailable."""
-    if not segment.size_bytes:
-        return ()
-    manifest, _ = read_manifest(bucket, segment.stem)
-    stream = LogStream(bucket, segment.stem, body_of(manifest, bucket.ring, segment.manifest_key))
-    size = segment.size_bytes if size_bytes is None else size_bytes
-    return batches_of(SegmentScan(Pieces(stream.pieces()).read, size, segment.base, segment.stem))
 
 
 def snapshot_at_end(bucket: Bucket, segment: RemoteSegment) -> list[ProducerEntry]:

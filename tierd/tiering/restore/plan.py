@@ -36,6 +36,8 @@ class PartitionPlan:
     """Where the bucket's log ends."""
     torn: bool = False
     """It ends lower than was asked for, because a transaction is open there."""
+    open_from: int | None = None
+    """Where the oldest transaction begins whose end the bucket does not have."""
 
     @property
     def is_cut(self) -> bool:
@@ -81,6 +83,8 @@ class Plan:
     by_tierd: bool
     """Whether a tierd wrote the bucket: then it has the topics' settings."""
     topics: tuple[TopicPlan, ...]
+    unreadable: tuple[str, ...] = ()
+    """See `Survey`."""
 
     @property
     def partitions(self) -> Iterator[PartitionPlan]:
@@ -121,7 +125,7 @@ def make_plan(survey: Survey, wanted: Sequence[str]) -> Plan:
         if not is_topic(topic.name):
             raise Usage(f"topic {topic.name!r} cannot be restored: no directory can have its name")
     topics = (TopicPlan(topic=one, partitions=tuple(_partitions(survey, one))) for one in chosen)
-    return Plan(url, survey.has_owner, tuple(topics))
+    return Plan(url, survey.has_owner, tuple(topics), survey.unreadable)
 
 
 def _meant(name: str, found: Mapping[str, ArchivedTopic]) -> str:
@@ -143,6 +147,7 @@ def _partitions(survey: Survey, topic: ArchivedTopic) -> Iterator[PartitionPlan]
             epochs=shown.epochs,
             pieces=tuple(_pieces(survey.bucket, segments)),
             source_end=shown.log_end,
+            open_from=shown.open_from,
         )
 
 

@@ -8,7 +8,7 @@ from tierd.storage.batch import ControlType, parse_control
 from tierd.storage.header import BatchHeader
 from tierd.storage.records import iter_records
 from tierd.storage.snapshot import ProducerEntry
-from tierd.tiering.restore.pieces import Batches
+from tierd.tiering.batches import Batches
 from tierd.tiering.restore.transactions import Transaction
 
 

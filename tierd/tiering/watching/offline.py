@@ -17,7 +17,7 @@ from tierd.storage import names
 from tierd.storage.checkpoints import parse_checkpoint
 from tierd.storage.epochs import parse_epochs
 from tierd.storage.names import Suffix
-from tierd.storage.snapshot import parse_snapshot
+from tierd.storage.snapshot import open_transactions, parse_snapshot
 from tierd.tiering.watching.values import Ends, Replica
 
 log = logging.getLogger(__name__)
@@ -92,6 +92,6 @@ def _ends(replica: Replica, end: int) -> Ends | None:
     if not epochs or newest is None:
         return None
     path = replica.directory / names.snapshot_file(newest)
-    open_from = (one.txn_first_offset for one in parse_snapshot(path.read_bytes(), str(path)))
-    stable = min((offset for offset in open_from if offset is not None), default=newest)
+    still_open = open_transactions(parse_snapshot(path.read_bytes(), str(path)))
+    stable = still_open[0][0] if still_open else newest
     return Ends(high_watermark=end, last_stable=stable, leader_epoch=epochs[-1].epoch)

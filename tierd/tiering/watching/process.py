@@ -21,6 +21,7 @@ from tierd.tiering.archive.keeper import Keeper
 from tierd.tiering.archive.process import ArchiveProcess
 from tierd.tiering.archive.survey import Survey
 from tierd.tiering.equipment import equip, open_catalog, reader_options
+from tierd.tiering.keys import try_keys
 from tierd.tiering.reader import RemoteReader
 from tierd.tiering.verbs import Outcome
 from tierd.tiering.watching import messages as w
@@ -132,6 +133,7 @@ class WatchProcess(ArchiveProcess):
             try:
                 await tierer.enter()
                 await keeper.catch_up()
+                await asyncio.to_thread(try_keys, tierer.leading.survey.catalog, keeper.bucket)
             except RemoteUnavailable as error:
                 log.warning("the bucket does not answer", extra={"why": str(error)})
                 await asyncio.sleep(retry_s)

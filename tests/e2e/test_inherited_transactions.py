@@ -1,0 +1,29 @@
+"""A transaction whose end never reached the bucket holds nothing up in a log that is made from there."""
+
+from pathlib import Path
+
+import pytest
+
+from kit import tiers, transactions
+from kit.cli import tierd
+from kit.daemon import running
+
+pytestmark = pytest.mark.e2e
+
+
+def test_it_is_aborted_after_a_restore_and_a_recovery(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    bucket = f"file:{tmp_path / 'bucket'}"
+    with running(tmp_path / "lost", bucket) as lost:
+        tiers.create(lost, "t", segment_bytes="1048576")
+        producer = transactions.producer(lost.address, "one")
+        transactions.write(producer, "t", [b"before"], commit=True)
+        transactions.write(producer, "t", [bytes(700_000)] * 2, commit=True)
+        tiers.copy(lost)
+        assert lost.stop() == 0
+    restored = tierd(capsys, "restore", "--remote", bucket, "--to", tmp_path / "restored")
+    assert "t-0: the bucket lacks the end of the transaction at offset 2" in restored.err
+    for place, *how in (("restored",), ("recovered", bucket, "--recover", "--take-over")):
+        with running(tmp_path / place, *how) as daemon:
+            transactions.write(transactions.producer(daemon.address, "one"), "t", [b"after"], commit=True)
+            tiers.until("all is stable", lambda: daemon.partition("t")["last_stable"] == 6)
+            assert transactions.values(daemon.address, "t") == [b"before", b"after"]

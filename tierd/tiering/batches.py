@@ -1,0 +1,32 @@
+"""The batches of a segment one after the other, also straight out of the bucket. Blocking."""
+
+from collections.abc import Iterable, Iterator
+
+from tierd.remote.body import body_of
+from tierd.remote.open import Bucket
+from tierd.storage.header import BatchHeader
+from tierd.storage.scan import SegmentScan
+from tierd.tiering.segments import RemoteSegment
+from tierd.tiering.verify.content import Pieces
+from tierd.tiering.verify.look import read_manifest
+from tierd.tiering.verify.segment import LogStream
+
+Batches = Iterable[tuple[int, BatchHeader, bytes | memoryview]]
+"""(position, header, bytes); the bytes of control batches only, else none."""
+
+
+def batches_of(scan: SegmentScan) -> Iterator[tuple[int, BatchHeader, bytes | memoryview]]:
+    """Raises CorruptFile where the segment is not good to its end."""
+    for position, header in scan:
+        yield position, header, scan.batch(header) if header.control else b""
+    scan.require_whole()
+
+
+def remote_batches(bucket: Bucket, segment: RemoteSegment, size_bytes: int | None = None) -> Batches:
+    """Of the segment, or of its first *size_bytes*. Raises NotFound, CorruptFile, KeyMissing, RemoteUnavailable."""
+    if not segment.size_bytes:
+        return ()
+    manifest, _ = read_manifest(bucket, segment.stem)
+    stream = LogStream(bucket, segment.stem, body_of(manifest, bucket.ring, segment.manifest_key))
+    size = segment.size_bytes if size_bytes is None else size_bytes
+    return batches_of(SegmentScan(Pieces(stream.pieces()).read, size, segment.base, segment.stem))

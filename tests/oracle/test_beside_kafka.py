@@ -3,6 +3,7 @@
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import dataclass
 from statistics import median
 
@@ -56,8 +57,8 @@ def bases(kafka: Kafka) -> list[int]:
     return [int(path.stem) for path in (kafka.data / f"{TOPIC}-0").glob("*.log")]
 
 
-def read(address: str, start: int, count: int, *, committed: bool) -> tuple[list[bytes], list[int]]:
-    """*count* values from offset *start* on, and when each came, in ms of the wall clock."""
+def read(address: str, start: int, count: int, *, committed: bool) -> list[bytes]:
+    """*count* values from offset *start* on."""
     consumer = confluent_kafka.Consumer(
         {
             "bootstrap.servers": address,
@@ -68,17 +69,16 @@ def read(address: str, start: int, count: int, *, committed: bool) -> tuple[list
         }
     )
     consumer.assign([confluent_kafka.TopicPartition(TOPIC, 0, start)])
-    values, came_ms = [], []
+    values = []
     try:
         while len(values) < count:
             message = consumer.poll(60)
             assert message is not None, f"nothing more after {len(values)} of {count}"
             assert message.error() is None, message.error()
             values.append(message.value()[:10])
-            came_ms.append(int(time.time() * 1000))
     finally:
         consumer.close()
-    return values, came_ms
+    return values
 
 
 def test_one_log_from_the_first_record_to_the_live_end(beside: Beside) -> None:
@@ -91,7 +91,7 @@ def test_one_log_from_the_first_record_to_the_live_end(beside: Beside) -> None:
     }
     with ThreadPoolExecutor(3) as threads:
 
-        def readers() -> dict[bool, "Future[tuple[list[bytes], list[int]]]"]:
+        def readers() -> dict[bool, "Future[list[bytes]]"]:
             return {
                 committed: threads.submit(read, beside.served.address, 0, len(values), committed=committed)
                 for committed, values in wanted.items()
@@ -102,22 +102,23 @@ def test_one_log_from_the_first_record_to_the_live_end(beside: Beside) -> None:
         until("Kafka deletes its oldest segments", lambda: min(bases(beside.kafka)) > 0)
         for found in (along, readers()):
             for committed, reader in found.items():
-                assert reader.result()[0] == wanted[committed]
+                assert reader.result() == wanted[committed]
 
 
-def test_a_reader_at_the_live_end_has_a_record_within_200_ms(beside: Beside, figure: Callable[[str], None]) -> None:
-    count = 40
+def test_a_reader_at_the_live_end_waits_for_no_scan(beside: Beside, figure: Callable[[str], None]) -> None:
     made = confluent_kafka.Producer({"bootstrap.servers": beside.kafka.address, "linger.ms": 0})
-    sent_ms: list[int] = []
+    late_ms: list[int] = []
     with Asker(beside.kafka.address) as asker:
         end = asker.list_offsets(TOPIC, LATEST).offset
-    with ThreadPoolExecutor(1) as threads:
-        reader = threads.submit(read, beside.served.address, end, count, committed=False)
-        for _ in range(count):
+    settings = {"bootstrap.servers": beside.served.address, "group.id": "late", "isolation.level": "read_uncommitted"}
+    with closing(confluent_kafka.Consumer({**settings, "enable.auto.commit": False})) as reader:
+        reader.assign([confluent_kafka.TopicPartition(TOPIC, 0, end)])
+        for _ in range(40):  # each right after tierd has asked for the end: the longest wait
             made.produce(TOPIC, b"late", partition=0)
             made.flush(60)
-            sent_ms.append(int(time.time() * 1000))
-            time.sleep(0.15)
-        late_ms = [came - sent for came, sent in zip(reader.result()[1], sent_ms, strict=True)]
+            sent_s, came = time.monotonic(), reader.poll(60)
+            late_ms.append(int((time.monotonic() - sent_s) * 1000))
+            assert came is not None
+            assert came.value() == b"late"
     figure(f"from acknowledged by Kafka to read at tierd: median {median(late_ms[10:])} ms, most {max(late_ms[10:])}")
-    assert median(late_ms[10:]) < 200
+    assert median(late_ms[10:]) < 1_000

@@ -1,10 +1,14 @@
 """A head of very many segments: a change writes little, and readers get all of it."""
 
 from collections.abc import Iterable
+from contextlib import closing
+from pathlib import Path
 
 import pytest
 
+from kit.bucket import in_folder, in_weed
 from kit.clock import FakeClock
+from kit.weed import Weed
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import Uuid
 from tierd.remote.documents import OnRotten
@@ -12,22 +16,23 @@ from tierd.remote.heads import Head, load_head, update_head
 from tierd.remote.keys import Keys
 from tierd.remote.memory import MemoryStore
 from tierd.remote.pages import HeadEntry
+from tierd.remote.store import ObjectStore
 
 ID, KEYS = Uuid(b"i" * 16), Keys("p/")
 KEY = KEYS.head("t", ID, 0)
 
 
-def write(store: MemoryStore, bases: Iterable[int], on_rotten: OnRotten | None = None) -> Head:
+def write(store: ObjectStore, bases: Iterable[int], on_rotten: OnRotten | None = None) -> Head:
     entries = tuple(HeadEntry(base=n, next_base=n + 1, segment_id=ID, size_bytes=1, index_sizes=()) for n in bases)
     head = Head(topic="t", topic_id=ID, partition=0, epoch=1, incarnation=ID, updated_ms=0, entries=entries)
     return update_head(store, KEYS, lambda _: head, topic="t", topic_id=ID, partition=0, on_rotten=on_rotten).head
 
 
-def pages(store: MemoryStore) -> list[str]:
+def pages(store: ObjectStore) -> list[str]:
     return [info.key for info in store.list(KEYS.pages_folder("t", ID, 0))]
 
 
-def bases(store: MemoryStore, before: Head | None = None) -> list[int]:
+def bases(store: ObjectStore, before: Head | None = None) -> list[int]:
     head, _ = load_head(store, KEYS, KEY, before=before)
     assert head is not None
     return [entry.base for entry in head.entries]
@@ -89,3 +94,13 @@ def test_a_head_whose_page_is_lost_or_damaged_is_written_anew(store: MemoryStore
     write(store, range(100, 2_110), lambda _, why: told.append(why))
     assert len(told) == 1
     assert bases(store) == list(range(100, 2_110))
+
+
+@pytest.mark.s3
+def test_in_a_directory_and_on_s3(tmp_path: Path, weed_server: Weed) -> None:
+    for remotely in (in_folder(tmp_path), in_weed(weed_server, "pages")):
+        with closing(remotely.bucket.store) as store:
+            for now in (range(100, 2_110), range(150, 3_100), range(0)):
+                write(store, now)
+                assert bases(store) == list(now)
+            assert pages(store)

@@ -224,7 +224,7 @@ def test_a_segment_that_was_on_its_way_when_another_run_claimed_is_not_committed
         (given_up,) = old.catalog.in_state(CopyState.DELETE_STARTED)
         assert old.objects() == {given_up.remote.log_key, given_up.remote.indexes_key}, "named, and left"
         clock.advance(2 * DAY_MS)
-        await old.tierer.retention.delete_tick()
+        await old.tierer.retention.deleting.tick()
         assert old.objects(), "the loser touches nothing any more"
         await old.close()
         await new.close()

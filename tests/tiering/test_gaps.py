@@ -217,7 +217,7 @@ def cut(folder: Path, writes: int) -> bool:
             assert again.catalog.passes(view.id, lost.base, lost.next_base)
             assert again.tierer.state.losses.of(view.id) == []
             again.clock.advance(2 * DAY_MS)
-            await again.tierer.retention.delete_tick()
+            await again.tierer.retention.deleting.tick()
             assert again.store.head(lost.indexes_key).size, "what is left of it is nobody's to delete"
         finally:
             await again.close()

@@ -58,7 +58,7 @@ def test_it_is_named_and_copied_again_from_the_local_segment(
         ]
         assert again.segment_id != lost.segment_id
         assert bench.catalog.covering(view.id, lost.base) == again
-        await bench.tierer.retention.delete_tick()
+        await bench.tierer.retention.deleting.tick()
         assert not [one for one in bench.objects() if one.startswith(lost.stem)], "what was left of the old one is gone"
         assert len(bench.objects()) == 3 * len(view.closed)
 
@@ -81,7 +81,7 @@ def test_what_is_left_of_a_copy_does_not_go_for_a_local_segment_that_has_lost_so
         result = await bench.tierer.verbs.evict(no_report)
         assert result.outcome is Outcome.PINNED
         await bench.copy()
-        await bench.tierer.retention.delete_tick()
+        await bench.tierer.retention.deleting.tick()
         assert len(bench.store.get(lost.stem + ".log")) == lost.size_bytes
         assert "no such whole local segment" in result.left[0].waiting.detail
 

@@ -92,7 +92,7 @@ def test_what_nobody_has_stays_named_until_it_is_put_back(tmp_path: Path) -> Non
         bench.store.put(lost.log_key, kept[0], crc32c=crc32c(kept[0]))
         assert (await bench.tierer.verbs.evict(no_report)).outcome is Outcome.DONE
         assert bench.local.remotes[view.id].lost == ()
-        await bench.tierer.retention.delete_tick()
+        await bench.tierer.retention.deleting.tick()
         assert lost.log_key in bench.objects()
 
     _start_over(tmp_path, lose, look, evict=True)

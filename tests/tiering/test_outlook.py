@@ -62,7 +62,7 @@ def test_the_pass_does_what_the_dry_run_told(tmp_path: Path, name: str, copied: 
         assert [(row.start, row.stop) for row in told] == [(one.remote.base, one.remote.next_base) for one in released]
         bench.clock.advance(DAY_MS)  # when their objects go, as the rows say
         assert all(row.at_ms == bench.clock.now_ms() for row in told)
-        await bench.tierer.retention.delete_tick()
+        await bench.tierer.retention.deleting.tick()
         assert len(bench.objects()) == len(objects) - 3 * len(told)
 
     drive(tmp_path, work)

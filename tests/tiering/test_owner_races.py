@@ -106,7 +106,7 @@ async def the_loser_is_harmless(old: Bench, new: Bench) -> None:
     await old.copy()
     await old.tierer.publisher.tick()
     await old.tierer.retention.tick()
-    await old.tierer.retention.delete_tick()
+    await old.tierer.retention.deleting.tick()
     await old.tierer.sweep.run(dry=False)
     assert {info.key: info.etag for info in new.store.list("p/")} == before
 

@@ -35,7 +35,7 @@ def test_what_tierd_deleted_goes_for_good_and_what_somebody_else_did_stays(tmp_p
             await bench.copy()
             bench.local.set(view.id, settings=replace(view.settings, retention_bytes=10_000))
             await bench.tierer.retention.tick()
-            await bench.tierer.retention.delete_tick()
+            await bench.tierer.retention.deleting.tick()
             rows = bench.catalog.segments(view.id, CopyState.COPY_FINISHED)
             assert 0 < len(rows) < len(view.closed)
             robbed = rows[-1].remote

@@ -56,7 +56,7 @@ def test_what_is_locked_stays_is_told_and_tried_again_in_a_day(tmp_path: Path) -
         store = Guarded(clock)
         store.locked = (".log",)
         bench, part = await _released(tmp_path, store, clock)
-        await bench.tierer.retention.delete_tick()
+        await bench.tierer.retention.deleting.tick()
         stuck = bench.catalog.in_state(CopyState.DELETE_STARTED)
         assert stuck
         assert {key.rpartition(".")[2] for key in bench.objects()} == {"log"}, "manifests went first, then indexes"
@@ -68,12 +68,12 @@ def test_what_is_locked_stays_is_told_and_tried_again_in_a_day(tmp_path: Path) -
         asked = store.deletes
         for _ in range(50):
             clock.advance(60_000)
-            await bench.tierer.retention.delete_tick()
+            await bench.tierer.retention.deleting.tick()
         assert store.deletes == asked, "a minute's tick asks nothing of what is refused"
         assert Refusals(bench.catalog).known() == [told], "a restart knows it, too"
         store.locked = ()
         clock.advance(DAY_MS)
-        await bench.tierer.retention.delete_tick()
+        await bench.tierer.retention.deleting.tick()
         assert bench.objects() == set()
         assert bench.catalog.segments(part) == []
         assert bench.tierer.state.refusals.known() == Refusals(bench.catalog).known() == []
@@ -88,7 +88,7 @@ def test_a_sweep_tells_what_is_refused_and_tries_it_at_once(tmp_path: Path) -> N
         store = Guarded(clock)
         store.locked = (".log", "probe-1")
         bench, _ = await _released(tmp_path, store, clock)
-        await bench.tierer.retention.delete_tick()
+        await bench.tierer.retention.deleting.tick()
         store.put("p/tierd/probe-1", b"x", crc32c=crc.crc32c(b"x"))
         clock.advance(DAY_MS // 2)
         before = store.deletes
@@ -108,7 +108,7 @@ def test_a_sweep_tells_what_is_refused_and_tries_it_at_once(tmp_path: Path) -> N
         asked = await bench.tierer.sweep.run(dry=False, retry=True)
         assert (asked.outcome, asked.gone) == (Outcome.DONE, 1)
         assert asked.refused == (), "what was refused is due now"
-        await bench.tierer.retention.delete_tick()
+        await bench.tierer.retention.deleting.tick()
         assert bench.objects() == set()
         await bench.close()
 

@@ -75,10 +75,10 @@ def test_total_retention_moves_log_start_first_and_deletes_after_the_delay(tmp_p
         assert remote.deleting_bytes > 0
         objects = bench.objects()
 
-        await bench.tierer.retention.delete_tick()
+        await bench.tierer.retention.deleting.tick()
         assert bench.objects() == objects  # the delay has not passed
         bench.clock.advance(DAY_MS)
-        await bench.tierer.retention.delete_tick()
+        await bench.tierer.retention.deleting.tick()
         head = read_head(bench.store, KEYS, "codec-none", view.id.topic_id, 0)
         assert head is not None
         assert head.head.log_start == log_start
@@ -121,11 +121,11 @@ def test_deletes_that_were_begun_go_on_after_a_failure(tmp_path: Path) -> None:
                 raise RemoteUnavailable("gone for now")
 
         bench.store.before = refuse
-        await bench.tierer.retention.delete_tick()
+        await bench.tierer.retention.deleting.tick()
         assert not [key for key in bench.objects() if key.endswith("manifest")]
         assert bench.catalog.in_state(CopyState.DELETE_STARTED)
         bench.store.before = lambda operation, key: None
-        await bench.tierer.retention.delete_tick()
+        await bench.tierer.retention.deleting.tick()
         assert bench.objects() == set()
         assert bench.catalog.segments(view.id) == []
 

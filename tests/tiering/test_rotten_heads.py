@@ -68,7 +68,7 @@ def _start_over(
 
 async def _let_go(bench: Bench) -> None:
     await bench.tierer.retention.tick()
-    await bench.tierer.retention.delete_tick()
+    await bench.tierer.retention.deleting.tick()
 
 
 @pytest.mark.parametrize("remembered", [True, False])

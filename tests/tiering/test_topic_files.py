@@ -36,16 +36,16 @@ def test_a_deleted_topic_goes_from_the_bucket_after_its_tombstone_and_delay(tmp_
 
         del bench.local.views[view.id]
         bench.tierer.topic_changed(replace(topic, deleted_ms=bench.clock.now_ms()))
-        await bench.tierer.retention.delete_tick()
+        await bench.tierer.retention.deleting.tick()
         assert bench.local.tombstones == []
         assert len(bench.objects()) == 3 * len(view.closed)
         await bench.tierer.publisher.tick()
         assert bench.local.tombstones == [view.id.topic_id]
-        await bench.tierer.retention.delete_tick()
+        await bench.tierer.retention.deleting.tick()
         assert len(bench.objects()) == 3 * len(view.closed)
         bench.clock.advance(DAY_MS)
-        await bench.tierer.retention.delete_tick()
-        await bench.tierer.retention.delete_tick()
+        await bench.tierer.retention.deleting.tick()
+        await bench.tierer.retention.deleting.tick()
         assert bench.objects() == set()
         assert read_head(bench.store, KEYS, "codec-none", view.id.topic_id, 0) is None
         stored = read_topic(bench.store, KEYS, "codec-none", view.id.topic_id)
@@ -67,10 +67,10 @@ def test_a_deleted_topic_without_segments_leaves_no_head(tmp_path: Path) -> None
         assert read_head(bench.store, KEYS, "codec-none", view.id.topic_id, 0) is not None
         del bench.local.views[view.id]
         bench.tierer.topic_changed(replace(topic, deleted_ms=bench.clock.now_ms()))
-        await bench.tierer.retention.delete_tick()
+        await bench.tierer.retention.deleting.tick()
         assert bench.catalog.partition(view.id) is not None  # not before the tombstone is there
         await bench.tierer.publisher.tick()
-        await bench.tierer.retention.delete_tick()
+        await bench.tierer.retention.deleting.tick()
         assert read_head(bench.store, KEYS, "codec-none", view.id.topic_id, 0) is None
         assert bench.catalog.partitions() == []
 
@@ -87,7 +87,7 @@ def test_a_head_on_its_way_does_not_come_back_behind_its_removal(tmp_path: Path)
         bench.tierer.topic_changed(replace(topic, deleted_ms=bench.clock.now_ms()))
         await bench.tierer.publisher.tick()
         bench.catalog.touch_head(view.id)
-        await asyncio.gather(bench.tierer.publisher.tick(), bench.tierer.retention.delete_tick())
+        await asyncio.gather(bench.tierer.publisher.tick(), bench.tierer.retention.deleting.tick())
         assert read_head(bench.store, KEYS, "codec-none", view.id.topic_id, 0) is None
 
     drive(tmp_path, work)

@@ -261,12 +261,7 @@ async def assemble_archive(opened: Opened) -> tuple[Broker, TierLink]:
 
     Raises StartRefused, RemoteUnavailable.
     """
-    settings, registry, clock = opened.settings, opened.registry, opened.clock
-    partitions = Partitions(
-        registry, opened.directories, settings.topic_defaults, clock, node_id=settings.node_id, unusable=opened.unusable
-    )
-    partitions.load()
-    opened.remember()
+    settings, registry, clock, partitions = opened.settings, opened.registry, opened.clock, _loaded(opened)
     home, local = opened.directories[0], LocalLog(partitions, clock)
     link: ArchiveLink
     if settings.is_watch:

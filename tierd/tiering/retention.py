@@ -1,4 +1,4 @@
-"""Lets data go: local segments that are safely copied, log start past what total retention releases, then objects.
+"""Lets data go: local segments that are safely copied, log start past what total retention releases.
 
 Every decision is `plan`'s; here is its order of steps: persist first, then remove. Clock trouble or a lost claim
 stops all of it.
@@ -8,7 +8,6 @@ import asyncio
 import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from itertools import groupby
 from pathlib import Path
 
 from tierd.base.errors import RemoteUnavailable, TierdError
@@ -18,14 +17,15 @@ from tierd.config.topic import DAY_MS
 from tierd.remote.errors import ClaimLost
 from tierd.storage.retention import may_let_go
 from tierd.storage.view import PartitionView, SegmentView
-from tierd.tiering import ahead, deletion
+from tierd.tiering import ahead
+from tierd.tiering.deleting import Deleting
 from tierd.tiering.lifecycle import CopyState
 from tierd.tiering.losses import faults
 from tierd.tiering.outlook import MOST_ROWS_IN_ALL, Outlook
 from tierd.tiering.plan import local_start_target, log_start_target, thin_to
 from tierd.tiering.publish import Publisher
 from tierd.tiering.recommit import commit_again, lacks_only_manifest
-from tierd.tiering.rows import CatalogPartition, CatalogSegment
+from tierd.tiering.rows import CatalogSegment
 from tierd.tiering.state import COMMIT_WITHIN_MS, TierState
 from tierd.tiering.suspects import Suspects
 
@@ -56,6 +56,7 @@ class Retention:
         self._looked_ms: dict[PartitionId, int] = {}
         """When all segments of a partition were looked at last, by the monotonic clock."""
         self._publisher = publisher
+        self.deleting = Deleting(state, publisher, self._may_go)
         self._suspects = Suspects(state)
         self._compared: set[PartitionId] = set()
         """Whose local segments have been held against their copies in this run."""
@@ -66,7 +67,6 @@ class Retention:
             return f"the claim is {self._state.claim.state.value}"
         return self._state.guard.trouble(self._state.bucket.store.now_ms())
 
-    # --- local and total retention -----------------------------------------------------------------------------------
     async def tick(self) -> None:
         """Every tiered partition once."""
         if not await self._may_go():
@@ -206,14 +206,10 @@ class Retention:
         log.warning("the disk has lost records that the bucket has", extra={"partition": str(view.name)})
         return True
 
-    async def give_up(self, part: PartitionId) -> None:
-        """Let the bucket be read where the disk has lost records: now, not at the next tick."""
-        if await self._may_go():
-            await self.partition(part)
-
     async def look_now(self, part: PartitionId) -> None:
         """Look at *part* now, not at the next tick."""
-        await self.give_up(part)
+        if await self._may_go():
+            await self.partition(part)
 
     async def outlooks(self, within_ms: int, topic: str | None = None) -> tuple[Outlook, ...]:
         """What would go up to *within_ms* from now, as far as the catalog knows; the bucket is not asked."""
@@ -328,67 +324,3 @@ class Retention:
             extra={"partition": str(view.name), "local_start": local_start, "segments": len(gone), "bytes": size},
         )
         return Evicted(len(gone), size)
-
-    # --- objects -----------------------------------------------------------------------------------------------------
-    async def delete_tick(self) -> None:
-        """Released segments after their delay, deletes that were begun, topics that are gone."""
-        state = self._state
-        self._release_deleted_topics()
-        now_ms = state.now_ms()
-        parts = {part: self._deletable(part, now_ms) for part in state.catalog.releases()}
-        begun = deletion.due(state.catalog, now_ms)
-        if not (begun or any(parts.values()) or self._finished()) or not await self._may_go():
-            return
-        try:
-            for part, rows in parts.items():
-                if rows and await self._publisher.heads([part]):  # log start is in the bucket before data goes
-                    await self._delete(part, rows, now_ms)
-            for part, some in groupby(begun, key=lambda row: row.remote.part):  # in the order of partitions
-                await self._delete(part, list(some), now_ms)
-            for partition in self._finished():
-                await self._publisher.drop(partition)
-        except TierdError as error:
-            log.warning("deletes wait: %s", error)
-
-    def _deletable(self, part: PartitionId, now_ms: int) -> list[CatalogSegment]:
-        delay_ms = ahead.delay_of(self._state.catalog.partition(part))
-        return self._state.catalog.released_before(part, now_ms - delay_ms)
-
-    async def _delete(self, part: PartitionId, rows: Sequence[CatalogSegment], now_ms: int) -> None:
-        state = self._state
-        if state.stopping or not state.held:
-            return
-        for row in rows:
-            state.forget(row.remote.segment_id)
-        gone = await state.blocking(
-            lambda: deletion.delete_segments(state.bucket, state.catalog, state.refusals, rows, now_ms=now_ms)
-        )
-        log.info("remote segments deleted", extra={"partition": state.name_of(part), "segments": gone})
-        state.tell(part)
-
-    def _release_deleted_topics(self) -> None:
-        """Once the tombstone lies in the bucket, all that the topic has there is released."""
-        catalog = self._state.catalog
-        gone = {one.topic_id: one for one in catalog.topics() if one.deleted_ms is not None}
-        if not gone:
-            return
-        for row in catalog.partitions():
-            topic = gone.get(row.part.topic_id)
-            if topic is not None and topic.deleted_ms is not None and not catalog.is_dirty(topic.topic_id):
-                catalog.release(row.part, _EVERYTHING, topic.deleted_ms)
-
-    def _finished(self) -> list[CatalogPartition]:
-        """Partitions of deleted topics that have no segment left and whose tombstone lies in the bucket."""
-        state, catalog = self._state, self._state.catalog
-        gone = {one.topic_id for one in catalog.topics() if one.deleted_ms is not None}
-        return [
-            row
-            for row in (catalog.partitions() if gone else ())
-            if row.part.topic_id in gone
-            and row.part not in state.views
-            and not catalog.is_dirty(row.part.topic_id)
-            and not catalog.segments(row.part)
-        ]
-
-
-_EVERYTHING = 2**62

@@ -207,7 +207,7 @@ class Tierer:
             (self._look_at_owner, options.owner_interval_ms),
             (self.publisher.tick, options.remote.head_interval_ms),
             (self.retention.tick, options.retention_interval_ms),
-            (self.retention.delete_tick, options.delete_interval_ms),
+            (self.retention.deleting.tick, options.delete_interval_ms),
             (self.retention.room_tick, options.room_look_ms),
             (self.sweep.tick, options.sweep_look_ms),
             (self.check.tick, options.verify_look_ms),
@@ -238,7 +238,7 @@ class Tierer:
             self._know(view)
         self.copying.wake(view.id)
         if self.retention.has_lost(view):
-            self._spawn(self.retention.give_up(view.id))
+            self._spawn(self.retention.look_now(view.id))
 
     def _know(self, view: PartitionView) -> None:
         row = self.state.catalog.partition(view.id)

@@ -1,17 +1,19 @@
 """Looks into a bucket and the catalog beside it, and says which objects nobody owns."""
 
+import fnmatch
 import json
 import sqlite3
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from kit.weed import ACCESS_KEY, SECRET_KEY, Weed
 from tierd.base.clock import SystemClock
 from tierd.config.model import S3, Remote
-from tierd.remote.keys import PROBE
+from tierd.remote.crc import crc32c
+from tierd.remote.keys import PROBE, Keys
 from tierd.remote.open import Bucket, open_store
 from tierd.storage.disk import PosixDisk
 
@@ -27,6 +29,7 @@ class Remotely:
     bucket: Bucket
     folder: Path | None
     """Where it lies, when it is a directory."""
+    remote: Remote
     settings: dict[str, str] = field(default_factory=dict)
     env: dict[str, str] = field(default_factory=dict)
 
@@ -37,15 +40,73 @@ class Remotely:
     def objects(self) -> list[str]:
         return [info.key for info in self.bucket.store.list(self.bucket.keys.prefix)]
 
+    def named(self, pattern: str) -> list[str]:
+        """The keys that match it behind the prefix, ascending."""
+        return sorted(fnmatch.filter(self.objects(), self.bucket.keys.prefix + pattern))
+
+    def put(self, key: str, raw: bytes) -> None:
+        self.bucket.store.put(key, raw, crc32c=crc32c(raw))
+
+    def damage(self, key: str, raw: bytes | None) -> None:
+        """The object has these bytes, or is gone; in a directory the note beside it stays as it is."""
+        if self.folder is not None and raw is not None:
+            (self.folder / key).write_bytes(raw)
+        elif self.folder is not None:
+            (self.folder / key).unlink()
+        elif raw is not None:
+            self.put(key, raw)
+        else:
+            self.bucket.store.delete([key])
+
+    @property
+    def sets(self) -> list[str]:
+        """Its settings on a command line."""
+        return [word for pair in self.settings.items() for word in ("--set", "=".join(pair))]
+
+    def config(self, file: Path) -> list[str]:
+        """The same for verbs that have no --set, by way of *file*."""
+        file.write_text("".join(f'{key} = "{value}"\n' for key, value in self.settings.items()))
+        return ["-c", str(file)]
+
+    def through(self, endpoint: str) -> "Remotely":
+        """tierd is told of a proxy; our own way stays the direct one."""
+        return replace(self, settings=self.settings | {"remote.s3.endpoint": endpoint})
+
+    def below(self, name: str) -> "Remotely":
+        """Another archive's place inside this one: SeaweedFS takes whole volumes for each bucket."""
+        if self.folder is not None:
+            return in_folder(self.folder / name)
+        inner = Bucket(self.bucket.store, Keys(f"{self.bucket.keys.prefix}{name}/"), f"{self.url}{name}/")
+        return replace(self, bucket=inner, remote=self.remote.model_copy(update={"url": inner.url}))
+
+    def mirror(self, folder: Path) -> None:
+        """Have the keys of the directory bucket *folder* and no others; what is there is not written again."""
+        if folder == self.folder:
+            return
+        source, prefix, there = in_folder(folder), self.bucket.keys.prefix, set(self.objects())
+        wanted = {prefix + key for key in source.objects()}
+        for key in wanted - there:
+            self.put(key, source.bucket.store.get(key.removeprefix(prefix)))
+        self.bucket.store.delete(sorted(there - wanted))
+
+    @contextmanager
+    def only_read(self) -> Iterator[None]:
+        """Fails when the block changes an object."""
+        before = list(self.bucket.store.list(self.bucket.keys.prefix))
+        yield
+        assert list(self.bucket.store.list(self.bucket.keys.prefix)) == before
+
 
 def in_folder(folder: Path) -> Remotely:
-    return Remotely(_open(Remote(url=f"file:{folder}")), folder)
+    remote = Remote(url=f"file:{folder}")
+    return Remotely(_open(remote), folder, remote)
 
 
 def in_weed(server: Weed, name: str) -> Remotely:
     s3 = S3(endpoint=server.endpoint, region="us-east-1", access_key_id=ACCESS_KEY, secret_access_key=SECRET_KEY)
     settings = {"remote.s3.endpoint": server.endpoint, "remote.s3.region": "us-east-1"}
-    return Remotely(_open(Remote(url=f"s3://{server.bucket(name)}/tier/", s3=s3)), None, settings, server.env)
+    remote = Remote(url=f"s3://{server.bucket(name)}/tier/", s3=s3)
+    return Remotely(_open(remote), None, remote, settings, server.env)
 
 
 def _open(remote: Remote) -> Bucket:

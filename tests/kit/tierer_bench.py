@@ -48,13 +48,14 @@ class Bench:
         state: str = "state",
         remote: Remote = REMOTE,
         ring: KeyRing = NO_KEYS,
+        keys: Keys = KEYS,
     ) -> None:
-        self.root, self.store, self.clock = root, store, clock
+        self.root, self.store, self.clock, self.keys = root, store, clock, keys
         self.local = FolderTier()
         (root / state).mkdir(exist_ok=True)
         self.catalog = Catalog.open(root / state / "catalog.sqlite")
         self.options = TiererOptions(remote=remote, state_dir=root / state, retry_ms=1, silence_ms=50)
-        self.tierer = Tierer(self.options, clock, Bucket(store, KEYS, "memory:", ring), self.catalog, self.local)
+        self.tierer = Tierer(self.options, clock, Bucket(store, keys, "memory:", ring), self.catalog, self.local)
         self.local.changed = self.tierer.partition_changed
 
     def adopt(self, name: str, settings: TopicSettings = SETTINGS) -> PartitionView:
@@ -93,7 +94,7 @@ class Bench:
         await self.local.until(lambda: not any(self.tierer.copying.uncopied(part) for part in self.local.views))
 
     def objects(self) -> set[str]:
-        return {info.key for info in self.store.list("p/") if "/tierd/" not in info.key}
+        return {info.key for info in self.store.list(self.keys.prefix) if "/tierd/" not in f"/{info.key}"}
 
     async def close(self) -> None:
         await self.tierer.close()

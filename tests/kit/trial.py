@@ -107,7 +107,7 @@ class Trial:
 @contextmanager
 def archive(place: Path, remotely: Remotely) -> Iterator[ArchiveDaemon]:
     """A tierd that has nothing but the bucket."""
-    daemon = ArchiveDaemon(place / "archive", remotely.url, place / "archive.state", _sets(remotely), remotely.env)
+    daemon = ArchiveDaemon(place / "archive", remotely.url, place / "archive.state", remotely.sets, remotely.env)
     try:
         yield daemon.start(timeout_s=WAIT_S)
     finally:
@@ -130,12 +130,8 @@ def verify(remotely: Remotely) -> dict[str, Any]:
 
 def verb(remotely: Remotely, *words: str) -> str:
     """A verb that needs no daemon; what it printed."""
-    command = [sys.executable, "-m", "tierd", *words, "--remote", remotely.url, *_sets(remotely)]
+    command = [sys.executable, "-m", "tierd", *words, "--remote", remotely.url, *remotely.sets]
     env = Daemon(Path(), env=remotely.env).environment
     done = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S, check=False, env=env)
     assert done.returncode == 0, (words, done.stdout[-4000:], done.stderr[-4000:])
     return done.stdout
-
-
-def _sets(remotely: Remotely) -> list[str]:
-    return [word for pair in remotely.settings.items() for word in ("--set", "=".join(pair))]

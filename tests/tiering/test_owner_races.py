@@ -9,8 +9,10 @@ from random import Random
 
 import pytest
 
+from kit.bucket import Remotely
 from kit.clock import FakeClock
-from kit.tierer_bench import KEYS, Bench, who
+from kit.lent_store import lent
+from kit.tierer_bench import KEYS, SETTINGS, Bench, who
 from tierd.base.clock import SystemClock
 from tierd.base.ids import PartitionId
 from tierd.config.topic import DAY_MS
@@ -55,13 +57,16 @@ class Signal:
             self.loop.call_soon_threadsafe(self.come.set)
 
 
-async def race(root: Path, dice: Random) -> None:
-    clock = FakeClock()
-    store = MemoryStore(clock)
-    old, new = (Bench(root / name, store, clock) for name in ("old", "new"))
+async def race(root: Path, dice: Random, bucket: Bucket | None = None) -> None:
+    """Without *bucket* in memory."""
+    clock = FakeClock() if bucket is None else FakeClock(SystemClock().now_ms())
+    store, keys = (MemoryStore(clock), KEYS) if bucket is None else (lent(bucket.store, clock), bucket.keys)
+    for name in ("old", "new"):
+        (root / name / "data").mkdir(parents=True)
+    old, new = (Bench(root / name, store, clock, keys=keys) for name in ("old", "new"))
     for bench in (old, new):
         bench.tierer.state.options = replace(bench.options, silence_ms=DAY_MS)  # while the other one makes time pass
-    view = old.adopt("codec-none-0")
+    view = old.adopt("codec-none-0", replace(SETTINGS, retention_ms=None))
     shutil.copytree(view.directory, root / "new" / "data" / view.directory.name)
     new.local.views[view.id] = view
     store.before = signal = Signal(dice.randint(1, _LATEST), clock, asyncio.get_running_loop())
@@ -97,18 +102,18 @@ async def race(root: Path, dice: Random) -> None:
 
 async def the_loser_is_harmless(old: Bench, new: Bench) -> None:
     """It knows and says that it has lost, and changes nothing any more."""
-    claim = newest_claim(new.store, KEYS)
+    claim = newest_claim(new.store, new.keys)
     assert claim is not None
     assert (old.tierer.state.claim.state, new.tierer.state.claim.state) == (ClaimState.LOST, ClaimState.HELD)
     assert claim.epoch == new.tierer.state.claim.epoch > old.tierer.state.claim.epoch
     assert old.local.claims[-1].state is ClaimState.LOST
-    before = {info.key: info.etag for info in new.store.list("p/")}
+    before = {info.key: info.etag for info in new.store.list(new.keys.prefix)}
     await old.copy()
     await old.tierer.publisher.tick()
     await old.tierer.retention.tick()
     await old.tierer.retention.deleting.tick()
     await old.tierer.sweep.run(dry=False)
-    assert {info.key: info.etag for info in new.store.list("p/")} == before
+    assert {info.key: info.etag for info in new.store.list(new.keys.prefix)} == before
 
 
 def one_history(owner: Bench, part: PartitionId, end: int) -> None:
@@ -120,7 +125,7 @@ def one_history(owner: Bench, part: PartitionId, end: int) -> None:
         assert one.base == reached, f"[{reached}, {one.base}) is missing or there twice"
         reached = one.next_base
     assert reached == end
-    bucket = Bucket(owner.store, KEYS, "memory:", NO_KEYS)
+    bucket = Bucket(owner.store, owner.keys, "memory:", NO_KEYS)
     fresh = Standing(url="memory:", deep=True, percent=100)
     report = Verify(
         bucket, SystemClock(), fresh, budget=Budget(), threads=1, keep=lambda _: None, report=lambda _: None
@@ -134,7 +139,12 @@ def one_history(owner: Bench, part: PartitionId, end: int) -> None:
 def test_one_history_comes_out_of_every_race(tmp_path: Path, seed: int, races: int) -> None:
     dice = Random(seed)
     for number in range(races):
-        root = tmp_path / str(number)
-        for name in ("old", "new"):
-            (root / name / "data").mkdir(parents=True)
-        asyncio.run(race(root, dice))
+        asyncio.run(race(tmp_path / str(number), dice))
+
+
+@pytest.mark.full
+@pytest.mark.timeout(1800)
+def test_the_same_at_a_real_store(tmp_path: Path, remotely: Remotely) -> None:
+    dice = Random(2)
+    for name in map(str, range(100)):
+        asyncio.run(race(tmp_path / name, dice, remotely.below(name).bucket))

@@ -4,13 +4,13 @@ What must hold at every boot: nothing that the bucket has, that was flushed, or 
 changed; no offset that the bucket has is given out again; bucket and log together are one history without a hole.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from random import Random
 
 import pytest
 
-from crash.world import CHANGES, SMALL, STEPS, Loses, Wire, World
+from crash.world import CHANGES, KEPT, SMALL, STEPS, Loses, Wire, World
 from kit.machine import Life, Machine
 
 pytestmark = pytest.mark.e2e
@@ -29,10 +29,42 @@ def test_at_disk_steps(world: World) -> None:
     world.reckon()
 
 
+@pytest.mark.full
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize("loses", [Loses.ALL, Loses.NOTHING])
+def test_at_each_disk_step_of_a_copy_and_its_eviction(
+    world: World, loses: Loses, figure: Callable[[str], None]
+) -> None:
+    """The broker's part of them; the tierer's is in test_every_step.py."""
+    step, through = 0, False
+
+    def work(life: Life, client: Wire) -> None:
+        nonlocal through
+        for counted in (False, True):  # first what the last cut has left, so that the same steps follow each time
+            world.produce(life, client, KEPT, 1)
+            life.disk.dies_at = life.disk.steps + step if counted else None
+            world.copy(life, roll=True)
+            life.verb("evict")
+        through = True
+
+    world.live(lambda _, client: world.create(client, KEPT, {"file.delete.delay.ms": "0"}))
+    while not through:
+        step += 1
+        world.live(work, loses=loses)
+    world.reckon()
+    assert step > 10
+    figure(f"roll, copy, evict: a cut that loses {loses.name.lower()} at each of the broker's {step - 1} steps")
+
+
 def test_at_changes_of_the_bucket(world: World) -> None:
+    def work(life: Life, client: Wire) -> None:
+        world.work(life, client)
+        world.copy_more(life, client)
+        pytest.fail("the tierer has outlived its last change")
+
     for number in range(1, 9):
         when = world.dice.choice(("before", "after"))
-        world.live(world.work, tierer_dies=f"{when}:{number}", loses=world.dice.choice((Loses.ALL, Loses.SOME)))
+        world.live(work, tierer_dies=f"{when}:{number}", loses=world.dice.choice((Loses.ALL, Loses.SOME)))
     world.reckon()
 
 

@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 
 from tierd.remote.open import Bucket, open_store
 from tierd.remote.store import DeleteOutcome, ObjectInfo, ObjectStore
-from tierd.tiering import process
+from tierd.tiering import equipment, process
 
 Result = TypeVar("Result")
 
@@ -69,7 +69,7 @@ def main() -> None:
             store: Any = MortalStore(bucket.store, int(last), after=when == "after")
             return Bucket(store, bucket.keys, bucket.url)
 
-        vars(process)["open_store"] = mortal
+        vars(equipment)["open_store"] = mortal
     process.main(told.fd)
 
 

@@ -24,10 +24,11 @@ MINE = "TIERD_MINE"
 BROKER, TIERER = "broker", "tierer"
 _DISK = ("open", "write_new", "fsync_file", "fsync_dir", "replace", "link_new", "unlink", "mkdir", "rmdir", "set_mtime")
 _FILE = ("pwrite", "truncate", "fsync")
-_STORE, _UPLOAD = ("put", "begin_upload", "delete"), ("put_part", "complete", "abort")
+_STORE, _UPLOAD = ("put", "begin_upload", "delete", "abort_upload"), ("put_part", "complete", "abort")
 _REGISTRY = ("add", "mark_deleted", "forget", "put")
 _CATALOG = ("put", "started", "finished", "deleting", "deleted", "release", "know", "set_log_start", "set_copied_to",
-            "head_taken", "touch_heads", "drop_partition", "set_topic", "take_topic", "topic_written")  # fmt: skip
+            "head_taken", "touch_heads", "drop_partition", "set_topic", "take_topic", "topic_written",
+            "rewrapped", "never_sent", "know_all", "touch_head", "forget", "touch_topic")  # fmt: skip
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -30,7 +30,8 @@ def work(restoring: Restoring, disk: Disk, plan: Plan) -> None:
 
 
 @pytest.mark.parametrize("power", [True, False])
-def test_at_any_step(tmp_path: Path, power: bool) -> None:
+@pytest.mark.parametrize("stride", [5, pytest.param(1, marks=pytest.mark.full)], ids=["some", "all"])
+def test_at_any_step(tmp_path: Path, power: bool, stride: int) -> None:
     store, _ = recorded_bucket("txn")
     restoring = Restoring(Bucket(store, KEYS, "memory:"), tmp_path)
     plan = restoring.plan(ends={"txn-0": 104})
@@ -40,7 +41,7 @@ def test_at_any_step(tmp_path: Path, power: bool) -> None:
     while True:
         shutil.rmtree(restoring.to)
         restoring.to.mkdir()
-        steps += dice.randint(1, 5)
+        steps += dice.randint(1, stride)
         disk = ModelDisk(restoring.to, dies_at=steps)
         try:
             work(restoring, disk, plan)

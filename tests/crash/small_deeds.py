@@ -1,0 +1,102 @@
+"""Copy, delete, rotate and restore, each so small that it can be ended at every one of its steps."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, replace
+from functools import cache
+from pathlib import Path
+
+from kit.clock import FakeClock
+from kit.folder_tier import view_of
+from kit.lent_store import lent
+from kit.tierer_bench import SETTINGS, Bench, no_report, who
+from tierd.base.clock import SystemClock
+from tierd.base.disk import Disk
+from tierd.cli.main import run
+from tierd.config.model import Remote
+from tierd.config.topic import DAY_MS
+from tierd.remote.keyring import load_ring
+from tierd.remote.open import Bucket, open_store
+from tierd.storage.view import PartitionView
+from tierd.tiering.options import TopicState
+from tierd.tiering.verbs import Outcome
+
+Deed = Callable[[Bench, PartitionView], Awaitable[None]]
+
+PARTITION = "codec-none-0"
+_SETTINGS = replace(SETTINGS, retention_ms=None, tierd_delete_delay_ms=0)
+_IN_PARTS = {"part_bytes": 4096}
+"""Less than a segment has, and than S3 takes."""
+ring_of = cache(load_ring)
+
+
+async def copy(bench: Bench, view: PartitionView) -> None:
+    assert (await bench.copy()).outcome is Outcome.DONE
+
+
+async def delete_oldest(bench: Bench, view: PartitionView) -> None:
+    """All but the newest closed segment, by retention."""
+    kept_bytes = view.closed[-1].size_bytes + view.active_bytes
+    bench.local.set(view.id, settings=replace(view.settings, retention_bytes=kept_bytes))
+    await bench.tierer.retention.tick()
+    await bench.tierer.retention.deleting.tick()
+
+
+async def delete_topic(bench: Bench, view: PartitionView) -> None:
+    bench.tierer.topic_changed(
+        TopicState(
+            topic=view.name.topic, topic_id=view.id.topic_id, partitions=1, config={}, created_ms=1, deleted_ms=2
+        )
+    )
+    await bench.tierer.publisher.tick()
+    await bench.tierer.retention.deleting.tick()
+
+
+async def rotate(bench: Bench, view: PartitionView) -> None:
+    assert (await bench.tierer.rotation.rotate(no_report)).outcome is Outcome.DONE
+
+
+@dataclass(frozen=True, slots=True)
+class Run:
+    """One start of a tierer, whose partition and state lie in *root*, and one deed."""
+
+    root: Path
+    remote: Remote
+    deed: Deed
+    keys: tuple[Path, ...]
+    """The last one is active."""
+
+    def __call__(self, disk: Disk, count: Callable[[], None]) -> None:
+        """As Work."""
+        assert self.remote.url is not None
+        asyncio.run(self._run(open_store(self.remote.url, self.remote, disk=disk, clock=SystemClock()), count))
+
+    def whole(self, bucket: Bucket) -> None:
+        """In this process."""
+        asyncio.run(self._run(bucket, lambda: None))
+
+    async def _run(self, bucket: Bucket, count: Callable[[], None]) -> None:
+        clock = FakeClock(SystemClock().now_ms())
+        remote = self.remote.model_copy(update=_IN_PARTS if bucket.url.startswith("file:") else {})
+        ring = ring_of(self.keys, self.keys[-1].stem if self.keys else None)
+        bench = Bench(self.root, lent(bucket.store, clock), clock, remote=remote, ring=ring, keys=bucket.keys)
+        view = view_of(self.root / PARTITION, _SETTINGS)
+        bench.local.views[view.id] = view
+        try:
+            await bench.open(who())
+            count()
+            await self.deed(bench, view)
+            await bench.tierer.publisher.tick()
+            clock.advance(DAY_MS)  # what a broken copy has left waits for requests that may still land
+            await bench.tierer.retention.deleting.tick()
+        finally:
+            await bench.close()
+
+
+def restore(words: Sequence[str], disk: Disk, count: Callable[[], None]) -> None:
+    """The verb, as Work."""
+    from tierd.cli import restore as verb  # the other deeds need not wait for it
+
+    vars(verb)["PosixDisk"] = lambda: disk
+    count()
+    assert run(words) == 0

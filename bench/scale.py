@@ -8,7 +8,6 @@ import asyncio
 import hashlib
 import os
 import random
-import resource
 import shutil
 import tempfile
 import time
@@ -61,11 +60,12 @@ SETTINGS = TopicSettings(local_retention_ms=DAY_MS, retention_ms=400 * DAY_MS, r
 @click.option("--segments", default=1_000_000, show_default=True, help="In the bucket.")
 @click.option("--partitions", default=10_000, show_default=True, help="Among which they are.")
 @click.option("--place", type=click.Path(file_okay=False, path_type=Path), help="Where the catalog goes; default /tmp.")
-def main(segments: int, partitions: int, place: Path | None) -> None:
+@click.option("--idle-s", default=IDLE_S, show_default=True, help="So long it is left with nothing to do.")
+def main(segments: int, partitions: int, place: Path | None, idle_s: int) -> None:
     """Build it, measure, print a table."""
     folder = Path(tempfile.mkdtemp(prefix="tierd-scale-", dir=place))
     try:
-        rows = asyncio.run(Scale(folder, segments, partitions).run())
+        rows = asyncio.run(Scale(folder, segments, partitions).run(idle_s))
     finally:
         shutil.rmtree(folder, ignore_errors=True)
     click.echo(f"{segments:,} segments in {partitions:,} partitions\n")
@@ -118,7 +118,7 @@ class Scale:
         self._folders = [KEYS.partition_folder(f"t{n}", part.topic_id, 0) for n, part in enumerate(self._parts)]
         self._store.folders = {folder: n for n, folder in enumerate(self._folders)}
 
-    async def run(self) -> list[tuple[str, ...]]:
+    async def run(self, idle_s: int) -> list[tuple[str, ...]]:
         first = self._tierer()
         await first.open(self._request({}))  # the archive begins
         await first.close()
@@ -135,7 +135,7 @@ class Scale:
         await self._measured(f"{HEADS} heads written again", lambda: tierer.publisher.heads(parts))
         await self._measured("all other heads, as after each start", tierer.publisher.tick)
         tierer.schedule()
-        await self._measured(f"{IDLE_S} s with nothing to do", lambda: asyncio.sleep(IDLE_S))
+        await self._measured(f"{idle_s} s with nothing to do", lambda: asyncio.sleep(idle_s))
         await tierer.close()
         return self._rows
 
@@ -214,8 +214,8 @@ class Scale:
 
 
 def _memory_mib() -> float:
-    """Of this process, the bucket in memory included."""
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
+    """The most that this process has had, the bucket in memory included. `ru_maxrss` begins at the parent's."""
+    return int(Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0]) / 1024
 
 
 if __name__ == "__main__":

@@ -1,0 +1,32 @@
+"""`python -m bench.scale` runs, and the tierer's memory does not grow with the segments in its catalog."""
+
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[2]
+FEW, MANY = 10_000, 30_000
+"""Both are two or more of the commits that fill the catalog, whose rows are in memory."""
+GROWTH_MIB = 4
+"""200 bytes a segment."""
+
+
+def memory_mib(place: Path, segments: int) -> int:
+    """The most during start, look-ups, retention and status; heads follow, and fill a bucket that is in memory."""
+    words = [f"--segments={segments}", "--partitions=100", "--idle-s=0", f"--place={place}"]
+    done = subprocess.run(
+        [sys.executable, "-m", "bench.scale", *words], cwd=ROOT, capture_output=True, text=True, check=False
+    )
+    assert done.returncode == 0, done.stderr
+    (row,) = (line for line in done.stdout.splitlines() if line.startswith("| status |"))
+    return int(row.split("|")[-2])
+
+
+@pytest.mark.full
+def test_memory_is_flat(tmp_path: Path, figure: Callable[[str], None]) -> None:
+    few_mib, many_mib = memory_mib(tmp_path, FEW), memory_mib(tmp_path, MANY)
+    figure(f"the tierer has {few_mib} MiB with {FEW:,} segments, {many_mib} MiB with {MANY:,}")
+    assert many_mib - few_mib <= GROWTH_MIB

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from kit.archived import aiven_bucket, tree
-from kit.bucket import in_folder
+from kit.bucket import Remotely, in_folder
 from kit.cli import Ended, tierd
 from kit.golden import golden
 from kit.kafka import java
@@ -23,14 +23,17 @@ GONE = Uuid(b"\x05" * 16)
 
 
 class Verb:
-    """Of one bucket to one place, into three partitions."""
+    """Of one bucket to one place, into three partitions. At each call *there* has what the directory `bucket` has."""
 
-    def __init__(self, capsys: pytest.CaptureFixture[str], root: Path) -> None:
+    def __init__(self, capsys: pytest.CaptureFixture[str], root: Path, there: Remotely) -> None:
+        self.there = there
         self.capsys, self.bucket, self.to = capsys, aiven_bucket(root / "bucket", "plain", "txn"), root / "data"
 
     def __call__(self, *words: str | Path) -> Ended:
-        place = ("--remote", f"file:{self.bucket}", "--to", self.to, "--partitions", "3")
-        return tierd(self.capsys, "export-metadata", *place, *words)
+        place = ("--remote", self.there.url, *self.there.sets, "--to", str(self.to), "--partitions", "3")
+        self.there.mirror(self.bucket)
+        with self.there.only_read():
+            return tierd(self.capsys, "export-metadata", *place, *words)
 
     def delete_something(self) -> None:
         """Log start of one topic is inside its second segment; another topic was deleted, a third one with objects."""
@@ -63,8 +66,8 @@ class Verb:
 
 
 @pytest.fixture
-def verb(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> Verb:
-    return Verb(capsys, tmp_path)
+def verb(capsys: pytest.CaptureFixture[str], tmp_path: Path, remotely: Remotely) -> Verb:
+    return Verb(capsys, tmp_path, remotely)
 
 
 def payloads(text: str) -> list[str]:
@@ -81,6 +84,7 @@ def decoded(*files: Path) -> list[str]:
 
 
 @pytest.mark.kafka
+@pytest.mark.parametrize("bucket_kind", ["file"])
 def test_kafka_reads_what_it_would_have_written(verb: Verb) -> None:
     verb.delete_something()
     before = tree(verb.bucket)
@@ -109,7 +113,7 @@ def test_what_it_says(verb: Verb) -> None:
         "plain-0: offsets 70 to 240 (exclusive), 4 segments, 30.0 KiB, 1 of them wait for their delete; "
         "__remote_log_metadata-2",
         "would be written: 17 records of 4 segments in 3 partitions of __remote_log_metadata",
-        "the plugin finds the objects with rsm.config.key.prefix=",
+        f"the plugin finds the objects with rsm.config.key.prefix={verb.there.bucket.keys.prefix}",
     ]
     assert "which Kafka will not delete: txn" in dry.err
     told = json.loads(verb("--json", "--topic", "plain").out)

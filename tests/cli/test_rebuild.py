@@ -6,21 +6,23 @@ import sqlite3
 import subprocess
 import sys
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from kit.cli import tierd
+from kit.bucket import Remotely
+from kit.cli import Ended, tierd
 from kit.clock import FakeClock
-from kit.tierer_bench import KEYS, Bench, copied, who
+from kit.lent_store import lent
+from kit.tierer_bench import SETTINGS, Bench, who
+from tierd.base.clock import SystemClock
 from tierd.base.ids import PartitionId
 from tierd.broker.registry import Registry
 from tierd.daemon import state
 from tierd.remote.archive_id import read_archive
-from tierd.remote.file import FileStore
 from tierd.remote.heads import read_head
-from tierd.storage.disk import PosixDisk
 from tierd.tiering.catalog import Catalog
 
 LOCKED = (
@@ -28,28 +30,39 @@ LOCKED = (
 )
 
 
+def bench_at(root: Path, remotely: Remotely) -> Bench:
+    clock = FakeClock(SystemClock().now_ms())
+    return Bench(root, lent(remotely.bucket.store, clock), clock, keys=remotely.bucket.keys)
+
+
 @pytest.fixture
-def place(tmp_path: Path) -> Path:
+def place(tmp_path: Path, remotely: Remotely) -> Path:
     """The state directory of a tierd that has copied a recorded partition, stopped."""
 
     async def run() -> None:
-        clock = FakeClock()
-        store = FileStore(tmp_path / "bucket", disk=PosixDisk(), clock=clock)
-        bench, _ = await copied(tmp_path, store, clock)  # type: ignore[arg-type]
+        bench = bench_at(tmp_path, remotely)
+        bench.adopt("codec-none-0", replace(SETTINGS, retention_ms=None))
+        await bench.open(who())
+        await bench.copy_only()
         await bench.tierer.publisher.tick()
-        archive = read_archive(store, KEYS)
+        archive = read_archive(bench.store, bench.keys)
         await bench.close()
         registry = Registry.open(tmp_path / "state" / "registry.sqlite")
-        state.remember_remote(registry, f"file:{tmp_path / 'bucket' / 'p'}")
+        state.remember_remote(registry, remotely.url)
         state.remember_archive(registry, archive.archive_id if archive else None)
         registry.close()
 
     asyncio.run(run())
+    remotely.config(tmp_path / "tierd.toml")
     return tmp_path / "state"
 
 
+def rebuild(capsys: pytest.CaptureFixture[str], place: Path, *words: str) -> Ended:
+    return tierd(capsys, "rebuild", "--state", place, "-c", place.with_name("tierd.toml"), *words)
+
+
 def rebuilt(capsys: pytest.CaptureFixture[str], place: Path, *words: str) -> dict[str, Any]:
-    ended = tierd(capsys, "rebuild", "--state", place, "--json", *words)
+    ended = rebuild(capsys, place, "--json", *words)
     assert ended.code == 0, ended
     document: dict[str, Any] = json.loads(ended.out)
     return document
@@ -81,7 +94,7 @@ def test_one_that_is_right_has_no_difference_and_a_dry_run_changes_nothing(
     found = rebuilt(capsys, place, "--dry-run")
     assert (found["different"], found["old"], found["partitions"], found["segments"]) == (0, "used", 1, len(before))
     assert (found["kept"], list(kept(place)), rows(place)) == (None, [], before)
-    ended = tierd(capsys, "rebuild", "--state", place)
+    ended = rebuild(capsys, place)
     assert ended.code == 0
     assert "; 0 differences; old: used" in ended.out
     assert len(list(kept(place))) == 1
@@ -129,7 +142,7 @@ def test_what_only_the_old_one_knows_stays(capsys: pytest.CaptureFixture[str], p
 
 @pytest.mark.parametrize("there", ["damaged", "missing"])
 def test_without_the_old_one_the_bucket_is_enough_to_go_on(
-    capsys: pytest.CaptureFixture[str], place: Path, there: str
+    capsys: pytest.CaptureFixture[str], place: Path, remotely: Remotely, there: str
 ) -> None:
     which, before = part(place), rows(place)
     for path in place.glob("catalog.sqlite*"):
@@ -140,11 +153,11 @@ def test_without_the_old_one_the_bucket_is_enough_to_go_on(
     assert (found["old"], found["different"], found["segments"]) == (there, 0, len(before))
 
     async def run() -> None:
-        clock = FakeClock()
-        store = FileStore(place.parent / "bucket", disk=PosixDisk(), clock=clock)
-        bench = Bench(place.parent, store, clock)  # type: ignore[arg-type]
+        bench = bench_at(place.parent, remotely)
         report = await bench.open(who())
-        stored = read_head(store, KEYS, bench.catalog.partitions()[0].topic, which.topic_id, which.partition)
+        stored = read_head(
+            bench.store, bench.keys, bench.catalog.partitions()[0].topic, which.topic_id, which.partition
+        )
         assert stored is not None
         assert report.remotes[which].copied_to == stored.head.copied_to
         await bench.close()
@@ -152,19 +165,20 @@ def test_without_the_old_one_the_bucket_is_enough_to_go_on(
     asyncio.run(run())
 
 
-def test_it_is_refused_where_it_makes_no_sense(capsys: pytest.CaptureFixture[str], place: Path) -> None:
+def test_it_is_refused_where_it_makes_no_sense(
+    capsys: pytest.CaptureFixture[str], place: Path, remotely: Remotely
+) -> None:
     lock = place / "tierer.lock"
     with subprocess.Popen(
         [sys.executable, "-c", LOCKED, str(lock)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as daemon:
         assert daemon.stdout is not None
         assert daemon.stdout.readline() == "ok\n"
-        ended = tierd(capsys, "rebuild", "--state", place)
+        ended = rebuild(capsys, place)
         daemon.kill()
     assert (ended.code, "stop it first" in ended.err) == (4, True)
     assert tierd(capsys, "rebuild", "--state", place / "nothing").code == 2
-    for path in (place.parent / "bucket" / "p" / "tierd").glob("archive.json"):
-        path.unlink()
-    ended = tierd(capsys, "rebuild", "--state", place)
+    remotely.bucket.store.delete([remotely.bucket.keys.archive])
+    ended = rebuild(capsys, place)
     assert (ended.code, "holds no archive" in ended.err) == (4, True)
     assert not list(kept(place))

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from kit.archived import aiven_bucket, tree
-from kit.bucket import in_folder
+from kit.bucket import Remotely, in_folder
 from kit.cli import Ended, tierd
 from kit.golden import golden
 from tierd.base.ids import Uuid
@@ -27,13 +27,16 @@ PLAIN = Uuid.parse("pysNnPZjQveUrPTnyXRpQQ")
 
 
 class Verb:
-    """`tierd restore` of one bucket to one place."""
+    """`tierd restore` of one bucket to one place. At each call *there* has what the directory `bucket` has."""
 
-    def __init__(self, capsys: pytest.CaptureFixture[str], root: Path) -> None:
+    def __init__(self, capsys: pytest.CaptureFixture[str], root: Path, there: Remotely) -> None:
+        self.there = there
         self.capsys, self.bucket, self.to = capsys, aiven_bucket(root / "bucket", "plain", "txn"), root / "data"
 
     def __call__(self, *words: str | Path) -> Ended:
-        return tierd(self.capsys, "restore", "--remote", f"file:{self.bucket}", "--to", self.to, *words)
+        self.there.mirror(self.bucket)
+        with self.there.only_read():
+            return tierd(self.capsys, "restore", "--remote", self.there.url, *self.there.sets, "--to", self.to, *words)
 
     @property
     def state(self) -> Path:
@@ -41,8 +44,8 @@ class Verb:
 
 
 @pytest.fixture
-def verb(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> Verb:
-    return Verb(capsys, tmp_path)
+def verb(capsys: pytest.CaptureFixture[str], tmp_path: Path, remotely: Remotely) -> Verb:
+    return Verb(capsys, tmp_path, remotely)
 
 
 def test_all_of_a_bucket(verb: Verb) -> None:
@@ -64,7 +67,7 @@ def test_a_dry_run_makes_nothing(verb: Verb) -> None:
     assert ended.out.splitlines()[0] == "plain-0: offsets 0 to 240 (exclusive), 4 segments, 30.3 KiB"
     told = json.loads(verb("--dry-run", "--json", "--topic", "txn").out)
     (partition,) = told.pop("partitions")
-    assert told == {"url": f"file:{verb.bucket}", "dry_run": True, "bytes": partition["bytes"], "groups": None}
+    assert told == {"url": verb.there.url, "dry_run": True, "bytes": partition["bytes"], "groups": None}
     assert (partition["topic"], partition["log_end"]) == ("txn", 216)
     assert not verb.to.exists()
     assert not verb.state.exists()
@@ -173,7 +176,7 @@ def test_to_given_offsets(verb: Verb, tmp_path: Path) -> None:
 def test_a_cut_stays_where_the_first_run_has_found_it(verb: Verb) -> None:
     """The bucket had less then."""
     verb.state.mkdir()
-    asked = Asked(url=f"file:{verb.bucket}", until_ms=4_000_000_000_000)
+    asked = Asked(url=verb.there.url, until_ms=4_000_000_000_000)
     ends = (End(topic="plain", partition=0, offset=180), End(topic="txn", partition=0, offset=216))
     keep(PosixDisk(), verb.state / RESTORE, Journal(asked=asked, ends=ends))
     refused = verb("--until", "1")

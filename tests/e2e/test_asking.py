@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from confluent_kafka import Producer
 
+from kit.bucket import Remotely, in_folder
 from kit.cli import tierd
 from kit.daemon import Daemon, running
 from kit.tiers import alter, copy, create, fill, until
@@ -18,20 +19,24 @@ LIMITS = {"retention_bytes": "2500000", "local_retention_bytes": "1200000"}
 
 
 @pytest.fixture(scope="module")
-def place(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Daemon, Path]]:
+def place(
+    tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest, bucket_kind: str
+) -> Iterator[tuple[Daemon, Remotely]]:
     """Topic `t`: five segments in the bucket and on the disk, and limits that no pass has looked at yet. `local` is not
     tiered."""
     folder = tmp_path_factory.mktemp("asking")
-    bucket = folder / "bucket"
-    sets = ("log.retention.check.interval.ms=1d", "remote.head.interval.ms=100")
-    with running(folder / "data", f"file:{bucket}", *(word for one in sets for word in ("--set", one))) as daemon:
+    bucket: Remotely = in_folder(folder) if bucket_kind == "file" else request.getfixturevalue("weed_bucket")
+    bucket = bucket.below("asking")
+    sets = ("--set", "log.retention.check.interval.ms=1d", "--set", "remote.head.interval.ms=100", *bucket.sets)
+    with running(folder / "data", bucket.url, *sets, env=bucket.env) as daemon:
         create(daemon, "t", segment_bytes="1048576", local_retention_ms="-1")
         create(daemon, "local", segment_bytes="1048576", remote_storage_enable="false", retention_bytes="1200000")
         fill(daemon, "t", 4)
         fill(daemon, "local", 3)
         copy(daemon, roll=True)
         alter(daemon, "t", **LIMITS)  # not sooner: what is copied is looked at at once
-        until("the settings", lambda: any(b"2500000" in one.read_bytes() for one in bucket.glob("tierd/topics/t-*")))
+        get = bucket.bucket.store.get
+        until("the settings", lambda: any(b"2500000" in get(key) for key in bucket.named("tierd/topics/t-*")))
         yield daemon, bucket
 
 
@@ -43,7 +48,7 @@ def why(capsys: pytest.CaptureFixture[str], daemon: Daemon, partition: str, *wor
 
 
 def test_the_reason_is_named_with_the_fact_behind_it(
-    place: tuple[Daemon, Path], capsys: pytest.CaptureFixture[str]
+    place: tuple[Daemon, Remotely], capsys: pytest.CaptureFixture[str]
 ) -> None:
     daemon, _ = place
     assert why(capsys, daemon, "t-0") is None, "all of it is copied"
@@ -85,9 +90,11 @@ def rows(document: dict[str, Any], topic: str, tier: str) -> list[tuple[int, int
 
 
 def test_a_daemon_its_files_and_the_bucket_alone_say_the_same(
-    place: tuple[Daemon, Path], capsys: pytest.CaptureFixture[str]
+    place: tuple[Daemon, Remotely], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     daemon, bucket = place
+    for name, value in bucket.env.items():
+        monkeypatch.setenv(name, value)
 
     def asked(*where: str | Path) -> dict[str, Any]:
         ended = tierd(capsys, "retention", "--dry-run", "--json", *where)
@@ -104,7 +111,7 @@ def test_a_daemon_its_files_and_the_bucket_alone_say_the_same(
     stopped = why(capsys, daemon, "t-0", "--local")
     assert stopped is not None
     assert (stopped["reason"], stopped["detail"]) == ("unknown", "tierd is not running")
-    alone = asked("--remote", f"file:{bucket}")
+    alone = asked("--remote", bucket.url, *bucket.config(daemon.data.with_name("tierd.toml")))
     assert {one["topic"] for one in alone["partitions"]} == {"t"}
 
     (found,) = (one for one in beside["partitions"] if one["topic"] == "t")

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from kit import cli, tiers, traffic
+from kit.bucket import Remotely
 from kit.daemon import Daemon, running
 
 pytestmark = pytest.mark.e2e
@@ -16,27 +17,27 @@ SMALL = ("--set", "segment.bytes=1MiB", "--set", "local.retention.ms=-1", "--set
 
 @pytest.mark.full
 def test_what_is_damaged_is_healed_and_what_is_lost_is_accepted(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], remotely: Remotely
 ) -> None:
-    bucket = tmp_path / "bucket"
+    store, config = remotely.bucket.store, remotely.config(tmp_path / "tierd.toml")
 
     def verb(daemon: Daemon, *words: str, code: int = 0) -> Any:
-        ended = cli.tierd(capsys, *words, "--data", daemon.data, "--json")
+        ended = cli.tierd(capsys, *words, "--data", daemon.data, *config, "--json")
         assert ended.code == code, ended
         return json.loads(ended.out)
 
-    with running(tmp_path / "data", f"file:{bucket}", *SMALL) as tierd:
+    with running(tmp_path / "data", remotely.url, *config, *SMALL) as tierd:
         sent = tiers.fill(tierd, "t", 4)
         verb(tierd, "copy", "--wait", "--roll")
-        broken, lost = sorted(bucket.glob("t-*/0/*.log"))[:2]
-        raw = broken.read_bytes()
-        broken.write_bytes(raw[:-1] + bytes([raw[-1] ^ 1]))
+        broken, lost = remotely.named("t-*.log")[:2]
+        raw = store.get(broken)
+        remotely.damage(broken, raw[:-1] + bytes([raw[-1] ^ 1]))
         assert verb(tierd, "verify", "--deep", "--heal", code=1)["verdict"] == "FAILURE"
-        tiers.until("verify is green", lambda: cli.tierd(capsys, "verify", "--deep", "--data", tierd.data).code == 0)
+        tiers.until("verify is green", lambda: cli.tierd(capsys, "verify", "--deep", *tierd.place, *config).code == 0)
         verb(tierd, "evict")
-        lost.unlink()
+        remotely.damage(lost, None)
         assert verb(tierd, "evict", code=3)["outcome"] == "pinned"
-        first = int(lost.name[:20])
+        first = int(Path(lost).name[:20])
         (gap,) = verb(tierd, "gaps", "list")
         assert (gap["topic"], gap["start"], gap["accepted"]) == ("t", first, False)
         assert verb(tierd, "verify", code=1)["verdict"] == "FAILURE"

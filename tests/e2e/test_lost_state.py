@@ -10,6 +10,7 @@ from confluent_kafka.admin import AdminClient, ConfigResource
 
 from kit import tiers
 from kit.answers import LATEST, Asker, Fetched
+from kit.bucket import Remotely
 from kit.daemon import Daemon, running
 from kit.golden import golden
 from tierd.storage.batch import walk
@@ -68,12 +69,12 @@ def committed(daemon: Daemon, topic: str, offset: int | None = None) -> list[Any
         consumer.close()
 
 
-def test_no_answer_changes(tmp_path: Path) -> None:
+def test_no_answer_changes(tmp_path: Path, remotely: Remotely) -> None:
     """Of topics that were made here, with settings and without, and of those that Kafka wrote."""
     for name in KAFKA:
         shutil.copytree(golden("kafka") / "clean" / name, tmp_path / "data" / name)
     quick = ("--set", "remote.head.interval.ms=100", "--set", "segment.bytes=1MiB", *NOT_CHANGING)
-    with running(tmp_path / "data", f"file:{tmp_path / 'bucket'}", *quick) as daemon:
+    with running(tmp_path / "data", remotely.url, *remotely.sets, *quick) as daemon:
         names = sorted({row["topic"] for row in daemon.status()["partitions"] if not row["topic"].startswith("__")})
         tiers.create(daemon, "made", max_message_bytes="2000000")
         tiers.create(daemon, "plain")
@@ -81,8 +82,7 @@ def test_no_answer_changes(tmp_path: Path) -> None:
         committed(daemon, "made", 70)
         daemon.verb("copy", "--wait", "--roll", expect=None)
         daemon.verb("evict", expect=None)
-        folder = tmp_path / "bucket" / "tierd" / "topics"
-        tiers.until("topic files", lambda: len(list(folder.iterdir())) == len(names) + 2, timeout_s=20)
+        tiers.until("topic files", lambda: len(remotely.named("tierd/topics/*")) == len(names) + 2, timeout_s=20)
         before = answers(daemon, [*names, "made"])
         assert daemon.stop() == 0
         shutil.rmtree(tmp_path / "data.tierd")

@@ -12,6 +12,7 @@ import confluent_kafka
 import pytest
 
 from kit import tiers, traffic
+from kit.bucket import Remotely
 from kit.daemon import Daemon, running
 
 pytestmark = pytest.mark.e2e
@@ -32,11 +33,11 @@ def test_an_empty_data_directory_on_a_prefix_that_holds_an_archive_is_refused(tm
     assert str(tmp_path / "bucket") in tiers.refused(Daemon(tmp_path / "new", bucket))
 
 
-def test_the_remote_is_part_of_the_archive(tmp_path: Path) -> None:
-    one, two = f"file:{tmp_path / 'one'}", f"file:{tmp_path / 'two'}"
-    with running(tmp_path / "data", one) as tierd:
+def test_the_remote_is_part_of_the_archive(tmp_path: Path, remotely: Remotely) -> None:
+    one, two = remotely.below("one").url, remotely.below("two").url
+    with running(tmp_path / "data", one, *remotely.sets) as tierd:
         tierd.stop()
-    said = tiers.refused(Daemon(tmp_path / "data", two))
+    said = tiers.refused(Daemon(tmp_path / "data", two, extra=remotely.sets))
     assert one in said
     assert two in said
     assert one in tiers.refused(Daemon(tmp_path / "data"))
@@ -61,13 +62,14 @@ def test_a_copied_host_is_refused_and_the_bucket_keeps_one_history(tmp_path: Pat
         assert tierd.status()["claim"] == "held"
 
 
-def test_a_refused_bucket_is_not_remembered(tmp_path: Path) -> None:
-    taken, right = f"file:{tmp_path / 'taken'}", f"file:{tmp_path / 'right'}"
-    with running(tmp_path / "other", taken) as tierd:
+def test_a_refused_bucket_is_not_remembered(tmp_path: Path, remotely: Remotely) -> None:
+    taken, right = remotely.below("taken"), remotely.below("right")
+    with running(tmp_path / "other", taken.url, *taken.sets) as tierd:
         traffic.produce_confluent(tierd.address, "t", traffic.stream("t", 0, 10, 100))
         tierd.stop()
-    tiers.refused(Daemon(tmp_path / "data", taken))
-    with running(tmp_path / "data", right) as tierd:
+    with taken.only_read():
+        assert taken.url in tiers.refused(Daemon(tmp_path / "data", taken.url, extra=taken.sets))
+    with running(tmp_path / "data", right.url, *right.sets) as tierd:
         assert tierd.status()["claim"] == "held"
 
 

@@ -6,26 +6,25 @@ from pathlib import Path
 import pytest
 
 from kit import cli, tiers
+from kit.bucket import Remotely
 from kit.daemon import running
 
 SMALL = ("--set", "segment.bytes=1MiB", "--set", "local.retention.ms=-1")
 
 
 def test_reads_go_on_while_copying_is_paused_also_after_a_kill(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], remotely: Remotely
 ) -> None:
-    folder = tmp_path / "bucket"
-
     def verb(*words: str, code: int = 0) -> cli.Ended:
         ended = cli.tierd(capsys, *words, "--data", tierd.data)
         assert ended.code == code, ended
         return ended
 
-    with running(tmp_path / "data", f"file:{folder}", *SMALL) as tierd:
+    with running(tmp_path / "data", remotely.url, *remotely.sets, *SMALL) as tierd:
         sent = tiers.fill(tierd, "t", 3)
         verb("copy", "--wait")
         verb("evict")
-        copied = tiers.bases(folder, "t")
+        copied = remotely.named("t-*.rsm-manifest")
         assert "would be paused" in verb("pause", "--dry-run").out
         assert json.loads(verb("resume", "--json").out)["changed"] is False
         said = json.loads(verb("pause", "--why", "the line is needed", "--json").out)
@@ -36,10 +35,10 @@ def test_reads_go_on_while_copying_is_paused_also_after_a_kill(
         tiers.read_back(tierd, "t", [*sent, *more])
         left = verb("copy", "--wait", code=3)
         assert "tierd pause holds all copies" in left.err
-        assert tiers.bases(folder, "t") == copied
+        assert remotely.named("t-*.rsm-manifest") == copied
         assert "bucket: tierd pause holds all copies" in verb("status").out
         assert "tierd resume" in verb("why", "t-0").out
         assert "resumed" in verb("resume").out
         verb("copy", "--wait")
-        assert len(tiers.bases(folder, "t")) > len(copied)
-        assert "bucket:" not in verb("status").out
+        assert len(remotely.named("t-*.rsm-manifest")) > len(copied)
+        assert "bucket: tierd pause" not in verb("status").out

@@ -1,6 +1,7 @@
 """A real small disk that gets short of room: what the bucket has leaves it, nobody asks for it, and status says so."""
 
 import json
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -8,19 +9,22 @@ import pytest
 from broker.client import Client, batch, offsets_of
 from e2e.disks import connect, read_all, sets, tierd
 from kit import mounts
+from kit.bucket import META, Remotely
+from kit.proxy import Proxy
 from kit.tiers import until
 from tierd.config.topic import MIB
 
 pytestmark = pytest.mark.e2e
 
 
-def test_a_short_disk_lets_go_what_the_bucket_has(tmp_path: Path) -> None:
+def test_a_short_disk_lets_go_what_the_bucket_has(tmp_path: Path, remotely: Remotely) -> None:
     options = sets(
         segment_bytes="1MiB", local_retention_ms="-1", file_delete_delay_ms="0", tierd_disk_evict_bytes="23MiB"
     )
+    options += ["--remote", remotely.url, *remotely.sets]
     with (
         mounts.small_disk(tmp_path / "disk", 24 * MIB) as disk,
-        tierd(disk / "data", state=tmp_path / "state", remote=tmp_path / "bucket", extra=options) as daemon,
+        tierd(disk / "data", state=tmp_path / "state", extra=options) as daemon,
         connect(daemon) as client,
     ):
         client.create("t")
@@ -35,7 +39,20 @@ def test_a_short_disk_lets_go_what_the_bucket_has(tmp_path: Path) -> None:
         assert "what the bucket has leaves this disk early" in said
 
 
-def test_an_outage_costs_the_oldest_records_only_where_that_is_asked_for(tmp_path: Path) -> None:
+def breakable(
+    remotely: Remotely, request: pytest.FixtureRequest
+) -> tuple[Remotely, Callable[[], object], Callable[[], object]]:
+    """The bucket, what makes it go away, and what brings it back."""
+    if remotely.folder is not None:  # a directory without its notes is an unmounted one
+        notes, aside = remotely.folder / META, remotely.folder.with_name("meta")
+        return remotely, lambda: notes.rename(aside), lambda: aside.rename(notes)
+    line: Proxy = request.getfixturevalue("line")
+    return remotely.through(line.endpoint), line.cut, line.join
+
+
+def test_an_outage_costs_the_oldest_records_only_where_that_is_asked_for(
+    tmp_path: Path, remotely: Remotely, request: pytest.FixtureRequest
+) -> None:
     options = sets(
         segment_bytes="1MiB",
         local_retention_ms="-1",
@@ -44,10 +61,11 @@ def test_an_outage_costs_the_oldest_records_only_where_that_is_asked_for(tmp_pat
         tierd_disk_evict_bytes="20MiB",
         tierd_disk_drop_bytes="20MiB",
     )
-    bucket = tmp_path / "bucket"
+    bucket, go_away, come_back = breakable(remotely, request)
+    options += ["--remote", bucket.url, *bucket.sets]
     with (
         mounts.small_disk(tmp_path / "disk", 32 * MIB) as disk,
-        tierd(disk / "data", state=tmp_path / "state", remote=bucket, extra=options) as daemon,
+        tierd(disk / "data", state=tmp_path / "state", extra=options) as daemon,
         connect(daemon) as client,
     ):
         client.create("t")
@@ -62,7 +80,7 @@ def test_an_outage_costs_the_oldest_records_only_where_that_is_asked_for(tmp_pat
 
         produce(3 * MIB)
         first = until("a copy", lambda: daemon.partition("t")["copied_to"])
-        (bucket / ".tierd-meta").rename(tmp_path / "meta")  # a directory without it is an unmounted one
+        go_away()
         end = produce(14 * MIB)
         until("room", lambda: daemon.partition("t")["local_start"] > first or None)
         (gap,) = json.loads(daemon.verb("gaps", "list", "--json").stdout)
@@ -71,11 +89,11 @@ def test_an_outage_costs_the_oldest_records_only_where_that_is_asked_for(tmp_pat
         assert "dropped" in daemon.verb("why", "t-0").stdout
         assert read_from(client, gap["start"], end) == list(range(daemon.partition("t")["local_start"], end))
 
-        (tmp_path / "meta").rename(bucket / ".tierd-meta")
+        come_back()
         daemon.verb("copy", "--wait", "--roll")
         (gap,) = json.loads(daemon.verb("gaps", "list", "--json").stdout)
         daemon.verb("evict")
-        daemon.verb("verify", "--deep")
+        daemon.verb("verify", "--deep", *bucket.sets)
         assert read_from(client, 0, end) == [*range(gap["start"]), *range(gap["stop"], end)]
 
 

@@ -6,11 +6,12 @@ import random
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from datetime import timedelta
 from pathlib import Path
 
 import confluent_kafka
 
-from kit import tiers
+from kit import bucket, tiers, traffic
 from kit.bad_s3 import BadS3, bad_s3
 from kit.bucket import Remotely, in_weed
 from kit.daemon import Daemon
@@ -18,8 +19,11 @@ from kit.faults import Plan
 from kit.reckoning import Reckoning
 from kit.streams import Follower, Ledger, Writer
 from kit.weed import Weed
+from tierd.base.ids import Uuid
+from tierd.cli.client import ask
 
 SMALL, LARGE = ("bad-0", "bad-1", "bad-2"), "bad-large"
+GONE = "gone-0"
 SETTINGS = {
     "internal.segment.bytes": "40KiB",
     f"topics.{LARGE}.internal.segment.bytes": "5500KiB",  # goes in parts
@@ -35,9 +39,12 @@ SETTINGS = {
     "remote.copy.threads": "8",
     "remote.cache.bytes": "64MiB",
     "remote.read.ahead": "2",
+    "remote.sweep.interval.ms": "0",
 }
 LIMIT_S = 3_600
 _REST_S = 0.25
+_LATER = timedelta(hours=50)
+"""More than the age that a sweep waits for, and than a wrong date puts off the delete of a failed copy."""
 _ROTATED_EVERY = 150
 """Faults."""
 
@@ -144,7 +151,7 @@ class BadDays:
                     tiers.create(daemon, topic)
                 self._live(daemon, bad)
                 self.plan.rest()
-                self._reckon(daemon)
+                self._reckon(daemon, bad)
                 assert daemon.stop() == 0
             finally:
                 daemon.kill()
@@ -165,6 +172,7 @@ class BadDays:
         readers = [Reader(daemon.address, ledger, number) for number, ledger in enumerate(ledgers[-2:])]
         rotated = 0
         try:
+            self._come_and_go(daemon)
             for turn in range(LIMIT_S * 10):
                 if self.plan.over or any(ledger.failed for ledger in ledgers):
                     break
@@ -187,11 +195,36 @@ class BadDays:
             f"{sum(len(one.acknowledged) for one in ledgers)} acknowledged, {rotated} rotations"
         )
 
-    def _reckon(self, daemon: Daemon) -> None:
+    def _come_and_go(self, daemon: Daemon) -> None:
+        """A topic is deleted as soon as the bucket has one of its segments."""
+        tiers.create(daemon, GONE)
+        traffic.produce_confluent(daemon.address, GONE, traffic.stream(GONE, 0, 200, 1_000), **{"batch.size": 16_384})
+        tiers.until(f"a copy of {GONE}", lambda: any(self.remotely.named(f"{GONE}-*.rsm-manifest")), timeout_s=LIMIT_S)
+        tiers.delete(daemon, GONE)
+        self.say(f"{GONE} was deleted after {self.plan.done.total()} faults")
+
+    def _sweep(self, daemon: Daemon, bad: BadS3) -> None:
+        """An object and an upload, as of requests that landed very late, stay today and go two days later."""
+        store, needed = self.remotely.bucket.store, self.remotely.named("bad-*.rsm-manifest")
+        late = [f"{needed[0].rpartition('/')[0]}/{0:020d}-{Uuid(byte * 16)}.log" for byte in (b"a", b"b")]
+        self.remotely.put(late[0], b"late")
+        store.begin_upload(late[1])
+        ask(daemon.control, "sweep")
+        assert len(bucket.unowned(self.remotely, tiers.state_of(daemon))) == len(late)
+        assert daemon.stop() == 0
+        bad.ahead, daemon.env["CLOCK_SKEW_S"] = _LATER, f"{_LATER.total_seconds():.0f}"
+        daemon.start()
+        swept = ask(daemon.control, "sweep")
+        assert (swept.exit, swept.result["deleted"]) == (0, swept.result["found"]), swept
+        assert {one["keys"][0] for one in swept.result["leftovers"]} >= set(late), swept
+        tiers.until("no upload is left", lambda: not list(store.list_uploads(self.remotely.bucket.keys.prefix)))
+
+    def _reckon(self, daemon: Daemon, bad: BadS3) -> None:
         reckoning = Reckoning(daemon, self.remotely)
         reckoning.all_is_there(self.ledgers.values(), kept_bytes={})
-        daemon.verb("sweep")
-        reckoning.nothing_else_is_there("gone-")
+        reckoning.all_is_owned()
+        self._sweep(daemon, bad)
+        reckoning.nothing_else_is_there(GONE)
         sets = daemon.extra
         checked = daemon.verb("verify", "--deep", "--json", "--remote", self.remotely.url, *sets)
         assert '"verdict": "OK"' in checked.stdout, checked.stdout[:2000]

@@ -38,6 +38,8 @@ class BadS3:
         self._key = ACCESS_KEY
         self._rotations = 0
         self.refused_keys = 0
+        self.ahead = timedelta()
+        """So much later it is by the `Date` of the server's answers."""
         self._lock = threading.Lock()
         self._open: set[socket.socket] = set()
         self._threads: list[threading.Thread] = []
@@ -132,6 +134,8 @@ class BadS3:
             return _hard_end(client)
         if fault is Fault.DONE_500:
             return _answer(client, request, *ERRORS[fault])
+        if self.ahead:
+            answer = answer.with_headers(date=format_datetime(datetime.now(UTC) + self.ahead, usegmt=True))
         if fault is Fault.SKEWED:
             answer = answer.with_headers(date=self._wrong_date())
         if fault is Fault.WRONG_BYTES and request.first.startswith(b"GET") and answer.body:

@@ -34,7 +34,9 @@ class Fault(Enum):
     SKEWED = "wrong date"
     """The answer's `Date` is hours away."""
     TOO_SKEWED = "403 clock"
-    EXPIRED = "403 credentials"
+    EXPIRED = "400 credentials"
+    """As AWS says it."""
+    EXPIRED_403 = "403 credentials"
 
 
 ERRORS: Mapping[Fault, tuple[int, str]] = {
@@ -43,11 +45,13 @@ ERRORS: Mapping[Fault, tuple[int, str]] = {
     Fault.DONE_500: (500, "InternalError"),
     Fault.TOO_SKEWED: (403, "RequestTimeTooSkewed"),
     Fault.EXPIRED: (400, "ExpiredToken"),
+    Fault.EXPIRED_403: (403, "ExpiredToken"),
 }
 """Status and code of the answers that are made here."""
 
-WEIGHTS: Mapping[Fault, int] = {fault: 1 if fault in (Fault.STALL, Fault.DRIP) else 4 for fault in Fault}
-"""How often each is drawn; those that cost a whole time-out are rare."""
+_RARER = {Fault.STALL: 1, Fault.DRIP: 1, Fault.EXPIRED: 2, Fault.EXPIRED_403: 2}
+WEIGHTS: Mapping[Fault, int] = dict.fromkeys(Fault, 4) | _RARER
+"""How often each is drawn; those that cost a whole time-out are rare, and two forms of one fault share its weight."""
 
 _KEY = re.compile(rb"/[^/?]+/[^?]+")
 """A path that names an object of a bucket."""

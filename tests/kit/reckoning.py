@@ -79,6 +79,9 @@ class Reckoning:
         """Of topics whose names begin with *deleted* nothing is left anywhere, and every object has an owner."""
         data = self.daemon.data
         self._await("left of deleted topics", lambda: bucket.left_of(deleted, self.remotely, data, self.state))
+        self.all_is_owned()
+
+    def all_is_owned(self) -> None:
         self._await("owned by nobody", lambda: bucket.unowned(self.remotely, self.state))
 
     def _await(self, what: str, look: Callable[[], list[str]]) -> None:

@@ -103,9 +103,10 @@ def test_a_hanging_request_is_sent_again(weed_server: Weed, bucket: str) -> None
 
 
 @pytest.mark.s3
-def test_a_head_that_is_refused_for_its_credentials(weed_server: Weed, bucket: str) -> None:
+@pytest.mark.parametrize("fault", [Fault.EXPIRED, Fault.EXPIRED_403])
+def test_a_head_that_is_refused_for_its_credentials(weed_server: Weed, bucket: str, fault: Fault) -> None:
     """It has no body that could say so."""
-    with before(weed_server, bucket, always([Fault.EXPIRED]), ONCE, PATIENT_MS) as store, pytest.raises(AccessRefused):
+    with before(weed_server, bucket, always([fault]), ONCE, PATIENT_MS) as store, pytest.raises(AccessRefused):
         store.head("there")
 
 

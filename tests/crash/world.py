@@ -141,11 +141,8 @@ class World:
     def _check_topic(self, client: Wire, topic: str) -> None:
         """Read all of it; the producer's last batch is known as a duplicate."""
         history = self.histories[topic]
-        told = [client.list_offsets(topic, which) for which in (-2, -1)]
-        for one in told:
-            succeeded(one.error_code)
-        start, end = (one.offset for one in told)
-        history.survived(read(client, topic, start, end), start, end, holes=self.holes)
+        found, start, end = read_all(client, topic)
+        history.survived(found, start, end, holes=self.holes)
         if history.sent and history.end == end:
             again = client.produce(topic, history.sent[-1].raw)
             succeeded(again.error_code)
@@ -242,6 +239,23 @@ def booted(life: Life) -> Iterator[Wire]:
     client = Wire(life.start(), life)
     with client:
         yield client
+
+
+def read_all(client: Wire, topic: str) -> tuple[list[Batch], int, int]:
+    """With log start and end; anew when retention has moved log start meanwhile."""
+
+    def offset(which: int) -> int:
+        told = client.list_offsets(topic, which)
+        succeeded(told.error_code)
+        return int(told.offset)
+
+    start, end = offset(-2), offset(-1)
+    try:
+        return read(client, topic, start, end), start, end
+    except Refused as error:
+        if topic != SHORT or str(error) != ErrorCode.OFFSET_OUT_OF_RANGE.name or offset(-2) <= start:
+            raise
+    return read_all(client, topic)
 
 
 def read(client: Wire, topic: str, start: int, end: int) -> list[Batch]:

@@ -6,11 +6,13 @@ from tierd.base.clock import Clock
 
 
 class ServerClock:
-    """Keeps the last `Date` and how long ago it came. Any thread (one assignment of a tuple)."""
+    """Goes by the middle one of the last three `Date`s: a single wrong one must not move the time at which something
+    is deleted. Any thread (one assignment of a tuple)."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._seen: tuple[int, int] | None = None
+        self._ahead_ms: tuple[int, ...] = ()
+        """Of the monotonic clock."""
 
     def saw(self, date: str | None) -> None:
         """An answer's `Date` header; what does not parse is passed over."""
@@ -20,11 +22,9 @@ class ServerClock:
             when = parsedate_to_datetime(date)
         except ValueError:
             return
-        self._seen = (int(when.timestamp() * 1000), self._clock.monotonic_ms())
+        ahead_ms = int(when.timestamp() * 1000) - self._clock.monotonic_ms()
+        self._ahead_ms = (*(self._ahead_ms[1:] or (ahead_ms, ahead_ms)), ahead_ms)
 
     def now_ms(self) -> int | None:
         """Whole seconds exact, as the header has them; None before any answer."""
-        if self._seen is None:
-            return None
-        date_ms, at_ms = self._seen
-        return date_ms + self._clock.monotonic_ms() - at_ms
+        return sorted(self._ahead_ms)[1] + self._clock.monotonic_ms() if self._ahead_ms else None

@@ -96,3 +96,11 @@ def test_the_servers_clock_runs_on(clock: FakeClock) -> None:
     clock.advance(1500)
     clock.step_wall(-3_600_000)
     assert server.now_ms() == 1_796_040_001_500
+
+
+def test_a_date_counts_once_a_second_one_agrees(clock: FakeClock) -> None:
+    server, hours = ServerClock(clock), []
+    for hour in (12, 17, 12, 12, 7, 7):
+        server.saw(f"Thu, 01 Jan 1970 {hour:02}:00:00 GMT")
+        hours.append((server.now_ms() or 0) // 3_600_000)
+    assert hours == [12, 12, 12, 12, 12, 7]

@@ -165,7 +165,7 @@ def _notes(folder: Path, named: dict[str, tuple[int, int]]) -> list[str]:
             wrong.append(f"{key}: a note without an object")
     for upload in (folder / META / "uploads").glob("*"):
         info = upload / "info.json"
-        if not any(upload.iterdir()):
+        if not any(path.stat().st_size for path in upload.iterdir()):
             continue  # begun or dropped by half, and swept after a day
         if not info.exists() or json.loads(info.read_bytes())["key"].rpartition(".")[0] not in named:
             wrong.append(f"{upload}: an upload of nobody's")

@@ -117,9 +117,17 @@ class Folders:
                 if path.stat().st_mtime_ns // 1_000_000 < oldest_ms:
                     self.disk.unlink(path)
         for folder in self.uploads.glob("*"):
-            with suppress(OSError):  # not empty: an upload
+            with suppress(OSError):  # another process was first
                 if folder.stat().st_mtime_ns // 1_000_000 < oldest_ms:
-                    self.disk.rmdir(folder)
+                    self._drop_unnamed(folder)
+
+    def _drop_unnamed(self, upload: Path) -> None:
+        """A crash may leave the note of its key empty; no list of uploads shows it then."""
+        info = upload / "info.json"
+        if not info.exists() or not info.stat().st_size:
+            self.remove(upload / "data")
+            self.remove(info)
+            self.disk.rmdir(upload)
 
     def write_tmp(self, tmp: Path, data: Buffer) -> None:
         """Durable content without a name in the bucket yet."""

@@ -253,6 +253,7 @@ def test_what_crashed_writers_left_is_swept_when_old(tmp_path: Path) -> None:
     empty = [tmp_path / "bucket" / ".tierd-meta" / "uploads" / name for name in ("old", "new")]
     for folder in empty:
         folder.mkdir()
+    (empty[0] / "info.json").touch()
     for path in (left[0], empty[0], empty[0].with_name(upload.upload_id)):
         os.utime(path, (1, 1))
     put(opened(tmp_path), "k", b"y")

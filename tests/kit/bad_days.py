@@ -209,6 +209,7 @@ class BadDays:
         late = [f"{needed[0].rpartition('/')[0]}/{0:020d}-{Uuid(byte * 16)}.log" for byte in (b"a", b"b")]
         self.remotely.put(late[0], b"late")
         store.begin_upload(late[1])
+        store.begin_upload(needed[0].replace(".rsm-manifest", ".log"))  # as when the answer to that was lost
         ask(daemon.control, "sweep")
         assert len(bucket.unowned(self.remotely, tiers.state_of(daemon))) == len(late)
         assert daemon.stop() == 0

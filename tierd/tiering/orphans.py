@@ -52,6 +52,8 @@ class Holdings:
 
     rows: frozenset[Uuid] = frozenset()
     """Segments with a row in the catalog, whatever its state: they are the copier's and retention's."""
+    committed: frozenset[Uuid] = frozenset()
+    """Of these. An upload that one still has was begun by a request whose answer was lost."""
     ranges: Sequence[tuple[int, int]] = ()
     """Offsets of committed segments that are whole."""
     accepted: Sequence[tuple[int, int]] = ()
@@ -179,7 +181,7 @@ def old_uploads(
         kind, why = Kind.UPLOAD, "begun, and neither completed nor aborted"
         if isinstance(key, SegmentObject):
             known = holdings.get(PartitionId(key.name.topic_id, key.name.partition), NOTHING)
-            if key.name.segment_id in known.rows:
+            if key.name.segment_id in known.rows and key.name.segment_id not in known.committed:
                 continue
         elif not is_probe(keys, upload.key):
             kind, why = Kind.UNEXPLAINED, "an upload of a key that is no segment's"

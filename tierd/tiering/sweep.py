@@ -244,6 +244,7 @@ class Sweep:
         log_start = row.log_start or 0 if row is not None else 0
         return Holdings(
             rows=ids,
+            committed=frozenset(one.segment_id for one in whole),
             ranges=[(one.base, one.next_base) for one in whole if one.segment_id not in lost],
             accepted=state.catalog.gaps.spans(part),
             log_start=log_start if view is None else max(log_start, view.log_start),

@@ -107,7 +107,7 @@ def test_retention_takes_nothing_that_is_pinned(tmp_path: Path) -> None:
         watcher = Watcher(kafka)
         with watcher.looking():
             produce(kafka.address, stream("t", 0, 3000, RECORD_BYTES))
-            until("retention has deleted most", lambda: len(list((kafka.data / "t-0").glob("*.log"))) < 6)
+            until("retention has deleted most", lambda: len(list((kafka.data / "t-0").glob("*.log*"))) < 6)
         watcher.look()
         replica = watcher.replica("t")
         stock = watcher.stock(replica.id)

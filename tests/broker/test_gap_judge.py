@@ -3,6 +3,7 @@
 import asyncio
 import os
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -16,7 +17,9 @@ from tierd.broker.mending import begin_one, let_wait
 from tierd.broker.partition import Partition
 from tierd.broker.problems import Kind, gap_problems, lost_for_good
 from tierd.remote.view import RemotePartition
+from tierd.storage.errors import Repairing
 from tierd.storage.names import CLEAN_SHUTDOWN, RECOVERY_POINT_CHECKPOINT, Suffix, segment_file
+from tierd.storage.repairs import Repair
 from tierd.storage.view import PartitionView
 
 TIERED = replace(SMALL, remote_storage_enable=True)
@@ -120,6 +123,23 @@ def test_what_the_bucket_has_lost_too_is_lost(tmp_path: Path, read_again: bool) 
         assert tier.asked == []
 
     _torn(tmp_path, tier, work, read_again=read_again, lost=((0, 1_000_000),))
+
+
+def test_a_segment_that_is_evicted_while_it_is_repaired_leaves_no_gap(tmp_path: Path) -> None:
+    async def work(partition: Partition, gap: Gap) -> None:
+        logged, repairs = partition.log, list[Repair]()
+        logged._context.repairs.hand_over = repairs.append
+        while not logged.found_gaps:
+            for repair in repairs[-1:]:  # of its index
+                repair.work()()
+                logged._context.repairs.end(repair)
+            with suppress(Repairing):
+                slice_bytes(logged, gap[0])
+        partition.evict(gap[1])
+        await _until_moved(partition)
+        assert logged.gaps == ()
+
+    _torn(tmp_path, Tier(), work, read_again=False)
 
 
 def _two_torn(root: Path, *, side_by_side: bool = False) -> tuple[Partition, tuple[Gap, Gap]]:

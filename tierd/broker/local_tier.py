@@ -53,7 +53,7 @@ class LocalLog:
         await self._move(partition, partition.log.log_start)  # nothing is below it, but it must be durable
         if partition.deleted:
             return local_start
-        now = partition.log.evict(local_start)
+        now = partition.evict(local_start)
         partition.tell(self.tier)
         return now
 

@@ -99,6 +99,13 @@ class Partition:
     def view(self) -> PartitionView:
         return self.log.view()
 
+    def evict(self, local_start: int) -> int:
+        """See `Log.evict`. Gaps below are judged now: a repair says nothing of its gap once its segment is gone."""
+        now = self.log.evict(local_start)
+        if self.log.on_loss is not None and any(stop <= now for _, stop in self.log.found_gaps):
+            self.log.on_loss()
+        return now
+
     def tell(self, tier: RemoteTier | None) -> None:
         """Show the tierer the whole state. A partition that cannot be read is not shown: nothing happens to it."""
         if tier is None or self.deleted or self.offline:

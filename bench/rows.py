@@ -1,5 +1,6 @@
 """The local rows of the table: each fills or reads the servers in turn and gives samples by server."""
 
+import mmap
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
@@ -81,7 +82,14 @@ def produce(servers: list[Server], run: Run, batch_bytes: int) -> Row:
         for server in servers:
             topic = _topic(stack, server, f"produce-{batch_bytes}")
             runs[server.name] = _run(server, lambda at, t: rawclient.produce(at, t, batch, run.total_bytes), topic)
+        runs = {name: partial(_on_used_pages, one, 3 * run.total_bytes) for name, one in runs.items()}
         return _row(f"produce, {batch_bytes // 1024} KiB batches", BARE, servers, runs, run)
+
+
+def _on_used_pages(run: Callable[[], Sample], size_bytes: int) -> Sample:
+    """A virtual machine gives free pages back to its host; whoever gets those for the page cache pays threefold."""
+    mmap.mmap(-1, size_bytes, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | mmap.MAP_POPULATE).close()
+    return run()
 
 
 def produce_librdkafka(servers: list[Server], run: Run, batch_bytes: int) -> Row:

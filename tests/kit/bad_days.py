@@ -197,7 +197,7 @@ class BadDays:
 
     def _come_and_go(self, daemon: Daemon) -> None:
         """A topic is deleted as soon as the bucket has one of its segments."""
-        tiers.create(daemon, GONE)
+        tiers.create(daemon, GONE, internal_segment_bytes="40000")
         traffic.produce_confluent(daemon.address, GONE, traffic.stream(GONE, 0, 200, 1_000), **{"batch.size": 16_384})
         tiers.until(f"a copy of {GONE}", lambda: any(self.remotely.named(f"{GONE}-*.rsm-manifest")), timeout_s=LIMIT_S)
         tiers.delete(daemon, GONE)

@@ -162,8 +162,8 @@ def _remote_bytes(remote: RemotePartition | None, tiered: bool) -> int | None:
 
 
 def _waiting(partition: Partition, tierer: RemoteStatus | None, has_tier: bool) -> Waiting | None:
-    if partition.archived:
-        return None
+    if partition.archived:  # beside a Kafka broker some are copied from here
+        return None if tierer is None else tierer.waiting
     return local_waiting(partition, has_tier=has_tier) or (UNKNOWN if tierer is None else tierer.waiting)
 
 

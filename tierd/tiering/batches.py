@@ -5,6 +5,8 @@ from collections.abc import Iterable, Iterator
 from tierd.remote.body import body_of
 from tierd.remote.open import Bucket
 from tierd.storage.header import BatchHeader
+from tierd.storage.producers import Producers
+from tierd.storage.replay import take_in
 from tierd.storage.scan import SegmentScan
 from tierd.tiering.segments import RemoteSegment
 from tierd.tiering.verify.content import Pieces
@@ -30,3 +32,10 @@ def remote_batches(bucket: Bucket, segment: RemoteSegment, size_bytes: int | Non
     stream = LogStream(bucket, segment.stem, body_of(manifest, bucket.ring, segment.manifest_key))
     size = segment.size_bytes if size_bytes is None else size_bytes
     return batches_of(SegmentScan(Pieces(stream.pieces()).read, size, segment.base, segment.stem))
+
+
+def replayed(producers: Producers, batches: Batches) -> Producers:
+    """*producers*, once they have taken in all *batches*."""
+    for _, header, batch in batches:
+        take_in(producers, header, batch, 0)
+    return producers

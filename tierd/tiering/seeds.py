@@ -13,10 +13,9 @@ from tierd.remote.open import Bucket
 from tierd.remote.reread import reread
 from tierd.storage.epochs import EpochEntry, encode_epochs, parse_epochs
 from tierd.storage.producers import Producers
-from tierd.storage.replay import take_in
 from tierd.storage.snapshot import ProducerEntry, encode_snapshot, parse_snapshot
 from tierd.storage.view import Seed
-from tierd.tiering.batches import remote_batches
+from tierd.tiering.batches import remote_batches, replayed
 from tierd.tiering.segments import RemoteSegment
 
 log = logging.getLogger(__name__)
@@ -70,10 +69,7 @@ def _unless_lost(read: Callable[[], T]) -> T | None:
 
 
 def _replayed(bucket: Bucket, segment: RemoteSegment, before: Iterable[ProducerEntry]) -> list[ProducerEntry]:
-    producers = Producers.from_entries(before, 0)
-    for _, header, batch in remote_batches(bucket, segment):
-        take_in(producers, header, batch, 0)
-    return producers.entries()
+    return replayed(Producers.from_entries(before, 0), remote_batches(bucket, segment)).entries()
 
 
 def read_seed(bucket: Bucket, last: RemoteSegment) -> Seed:

@@ -7,9 +7,8 @@ from itertools import pairwise
 from tierd.base.errors import CorruptFile
 from tierd.remote.open import Bucket
 from tierd.storage.producers import Producers
-from tierd.storage.replay import take_in
 from tierd.storage.snapshot import ProducerEntry, parse_snapshot
-from tierd.tiering.batches import remote_batches
+from tierd.tiering.batches import remote_batches, replayed
 from tierd.tiering.seeds import read_seed
 from tierd.tiering.segments import RemoteSegment
 
@@ -61,9 +60,7 @@ def producers_before(bucket: Bucket, pieces: Sequence[Piece], at: int) -> Produc
     if pieces[last].is_whole:
         return Producers.from_entries(snapshot_at_end(bucket, pieces[last].segment), 0)
     producers = producers_before(bucket, pieces, last)
-    for _, header, batch in remote_batches(bucket, pieces[last].segment, pieces[last].size_bytes):
-        take_in(producers, header, batch, 0)
-    return producers
+    return replayed(producers, remote_batches(bucket, pieces[last].segment, pieces[last].size_bytes))
 
 
 def _adjoin(pieces: Sequence[Piece]) -> bool:

@@ -262,11 +262,17 @@ def test_what_all_have_missed_shows_at_once_and_is_accepted_anywhere(tmp_path: P
     asyncio.run(run())
 
 
+def led_by_one_of_two(cluster: Cluster, topic: str) -> PartitionId:
+    """A new topic on brokers 1 and 2, of which the first leads and may acknowledge alone."""
+    part = PartitionId(cluster.create(topic, min_insync_replicas=1, **SMALL), 0)
+    cluster.reassign(topic, 0, [1, 2])
+    cluster.lead(topic, 0, 1)
+    return part
+
+
 @pytest.mark.full
 def test_what_an_unclean_election_drops_leaves_the_archive(tmp_path: Path, cluster: Cluster) -> None:
-    part = PartitionId(cluster.create("unclean", min_insync_replicas=1, **SMALL), 0)
-    cluster.reassign("unclean", 0, [1, 2])
-    cluster.lead("unclean", 0, 1)
+    part = led_by_one_of_two(cluster, "unclean")
 
     async def run() -> None:
         async with neighbours(tmp_path, cluster, "unclean") as found:
@@ -293,9 +299,7 @@ def test_what_an_unclean_election_drops_leaves_the_archive(tmp_path: Path, clust
 
 @pytest.mark.full
 def test_pins_that_kafka_has_deleted_follow_an_unclean_election(tmp_path: Path, cluster: Cluster) -> None:
-    part = PartitionId(cluster.create("undone", min_insync_replicas=1, **SMALL), 0)
-    cluster.reassign("undone", 0, [1, 2])
-    cluster.lead("undone", 0, 1)
+    part = led_by_one_of_two(cluster, "undone")
 
     async def run() -> None:
         async with neighbours(tmp_path, cluster, "undone") as found:

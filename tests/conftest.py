@@ -13,6 +13,10 @@ if TYPE_CHECKING:
     from kit.weed import Weed
 
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # hundreds of children would compile tierd, each for itself
+# A test that forgets its endpoint gets "connection refused" on loopback instead of reaching AWS.
+for _name in [name for name in os.environ if name.startswith("AWS_")]:
+    del os.environ[_name]
+os.environ.update(AWS_ENDPOINT_URL="http://127.0.0.1:1", AWS_EC2_METADATA_DISABLED="true")
 NEED_PROGRAMS = {"kafka", "s3", "e2e", "programs"}
 
 

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from kit.minio import S3Server
 from kit.weed import ACCESS_KEY, SECRET_KEY, Weed
 from tierd.base.clock import SystemClock
 from tierd.config.model import S3, Remote
@@ -102,11 +103,15 @@ def in_folder(folder: Path) -> Remotely:
     return Remotely(_open(remote), folder, remote)
 
 
-def in_weed(server: Weed, name: str) -> Remotely:
+def in_s3(server: S3Server | Weed, name: str) -> Remotely:
+    """Create the bucket *name* on *server*; the archive's prefix is `tier/`."""
     s3 = S3(endpoint=server.endpoint, region="us-east-1", access_key_id=ACCESS_KEY, secret_access_key=SECRET_KEY)
     settings = {"remote.s3.endpoint": server.endpoint, "remote.s3.region": "us-east-1"}
     remote = Remote(url=f"s3://{server.bucket(name)}/tier/", s3=s3)
     return Remotely(_open(remote), None, remote, settings, server.env)
+
+
+in_weed = in_s3
 
 
 def _open(remote: Remote) -> Bucket:

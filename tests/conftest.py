@@ -10,6 +10,7 @@ import pytest
 
 if TYPE_CHECKING:
     from kit.bucket import Remotely
+    from kit.minio import S3Server
     from kit.weed import Weed
 
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # hundreds of children would compile tierd, each for itself
@@ -66,6 +67,35 @@ def weed_bucket(weed_server: "Weed") -> "Remotely":
     from kit.bucket import in_weed
 
     return in_weed(weed_server, "prefixes")
+
+
+def _minio(version: str) -> Iterator["S3Server"]:
+    from kit import minio
+
+    if minio.command(version) is None:
+        pytest.skip("needs MinIO (conda-forge's minio-server)")
+    with minio.running(version) as server:
+        yield server
+
+
+@pytest.fixture(scope="session")
+def minio_server() -> Iterator["S3Server"]:
+    """One MinIO 2025.01; each test creates its own buckets."""
+    yield from _minio("2025.01")
+
+
+@pytest.fixture(scope="session")
+def old_minio_server() -> Iterator["S3Server"]:
+    """One MinIO 2024.12."""
+    yield from _minio("2024.12")
+
+
+@pytest.fixture(scope="session")
+def minio_bucket(minio_server: "S3Server") -> "Remotely":
+    """A shared bucket, for tests that use a prefix `below` it."""
+    from kit.bucket import in_s3
+
+    return in_s3(minio_server, "prefixes")
 
 
 @pytest.fixture(scope="module", params=["file", pytest.param("s3", marks=[pytest.mark.s3, pytest.mark.full])])

@@ -2,6 +2,7 @@
 
 Needs Java 17 and Maven; the jars come once from Maven Central (kit/java/pom.xml) into `$TIERD_KAFKA_HOME` or
 `~/.cache/tierd-tests`. Where Java or Maven are missing a test that asks for `jars()` is skipped, with CI=true it fails.
+`running` starts the current Kafka in KRaft mode; `running_with_zookeeper` starts one of `ZOOKEEPER_VERSIONS`.
 """
 
 import functools
@@ -9,6 +10,7 @@ import os
 import re
 import shutil
 import signal
+import socket
 import subprocess
 import tempfile
 import threading
@@ -33,7 +35,8 @@ NODE_ID = 1
 VOTERS = "controller.quorum.voters"
 START_S = 180
 TOOL_S = 90
-_STARTED = "Kafka Server started"
+ZOOKEEPER_VERSIONS = ("2.8.2", "3.9.1")
+_STARTED = re.compile(r"Kafka Server started|\[KafkaServer id=\d+\] started")
 FLAGS = (
     "-Xmx512m",
     "-XX:+UseSerialGC",
@@ -43,6 +46,7 @@ FLAGS = (
 _LOGGING = (
     "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn",
     "-Dorg.slf4j.simpleLogger.log.kafka.server.KafkaRaftServer=info",
+    "-Dorg.slf4j.simpleLogger.log.kafka.server.KafkaServer=info",
 )
 
 LOADING = tuple(
@@ -58,16 +62,26 @@ _HARMLESS = re.compile(
 
 
 @functools.cache
-def jars() -> Path:
-    """The folder with Kafka's jars, filled at the first call; skips or fails the test when that cannot be."""
-    version = re.search(r"<kafka.version>(.*)<", (JAVA / "pom.xml").read_text())
-    assert version is not None
-    home = Path(os.environ.get("TIERD_KAFKA_HOME") or Path.home() / ".cache" / "tierd-tests" / f"kafka-{version[1]}")
+def jars(version: str | None = None) -> Path:
+    """The directory with Kafka's jars, downloaded on first use. Skips or fails the test if that is not possible.
+
+    *version* selects a release before 4.0, including its ZooKeeper server. The default is the version in pom.xml.
+    """
+    cache = Path.home() / ".cache" / "tierd-tests"
+    configured = os.environ.get("TIERD_KAFKA_HOME")
+    if version is None:
+        current = re.search(r"<kafka.version>(.*)<", (JAVA / "pom.xml").read_text())
+        assert current is not None
+        home = Path(configured or cache / f"kafka-{current[1]}")
+        project = ["-f", str(JAVA / "pom.xml")]
+    else:
+        home = Path(configured or cache) / f"kafka-{version}"
+        project = ["-f", str(JAVA / "pom-zookeeper.xml"), f"-Dkafka.version={version}"]
     libs = home / "libs"
     _require("java")
     if not list(libs.glob("kafka_*.jar")):
         _require("mvn")
-        _download(home, libs)
+        _download(project, home, libs)
     return libs
 
 
@@ -80,11 +94,11 @@ def _require(program: str) -> None:
     pytest.skip(reason)
 
 
-def _download(home: Path, libs: Path) -> None:
+def _download(project: Sequence[str], home: Path, libs: Path) -> None:
     """Whole or not at all, also when several test runs do it at once."""
     home.mkdir(parents=True, exist_ok=True)
     partial = Path(tempfile.mkdtemp(dir=home, prefix="libs-"))
-    command = ["mvn", "-q", "-B", "-f", str(JAVA / "pom.xml"), "dependency:copy-dependencies"]
+    command = ["mvn", "-q", "-B", *project, "dependency:copy-dependencies"]
     done = subprocess.run([*command, f"-DoutputDirectory={partial}"], capture_output=True, text=True, check=False)
     if done.returncode:
         shutil.rmtree(partial)
@@ -132,6 +146,8 @@ class Kafka:
     flags: Sequence[str] = FLAGS
     port: int = 0
     controller_port: int = 0
+    version: str | None = None
+    """See `jars`."""
     _process: subprocess.Popen[str] | None = None
 
     @property
@@ -177,7 +193,7 @@ class Kafka:
         """Start, or start again after `stop` or `kill`; returns when the broker answers."""
         if not (self.data / names.META_PROPERTIES).exists():
             self.format()
-        jvm = ["java", *self.flags, *_LOGGING, "-cp", f"{jars()}/*"]
+        jvm = ["java", *self.flags, *_LOGGING, "-cp", f"{jars(self.version)}/*"]
         command = [*jvm, "kafka.Kafka", str(self.configuration)]
         self._process = subprocess.Popen(
             command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
@@ -226,7 +242,7 @@ class Kafka:
             for line in process.stdout:
                 log.write(line)
                 log.flush()
-                if _STARTED in line:
+                if _STARTED.search(line):
                     started.put(True)
         started.put(False)
 
@@ -252,6 +268,76 @@ class Kafka:
             **single,
             **self.settings,
         }
+
+
+@dataclass(slots=True)
+class ZooKeeperKafka(Kafka):
+    """A ZooKeeper-mode broker. Its id is generated (1001, 1002, ...) unless `settings` has `broker.id`."""
+
+    zookeeper: str = ""
+    """The address of a running ZooKeeper server."""
+
+    def format(self) -> None:
+        """Write the configuration. The broker creates its data directory itself."""
+        self.configure()
+
+    def _configured(self) -> dict[str, str]:
+        internal = ("offsets.topic", "transaction.state.log")
+        single = {f"{topic}.{key}": "1" for topic in internal for key in ("replication.factor", "num.partitions")}
+        return {
+            "zookeeper.connect": self.zookeeper,
+            "zookeeper.connection.timeout.ms": str(START_S * 1000),
+            "listeners": f"PLAINTEXT://{self.address}",
+            "log.dirs": str(self.data),
+            "log.retention.ms": "-1",
+            "log.cleaner.enable": "false",
+            "group.initial.rebalance.delay.ms": "0",
+            "transaction.state.log.min.isr": "1",
+            **single,
+            **self.settings,
+        }
+
+
+@contextmanager
+def running_zookeeper(home: Path, version: str) -> Iterator[str]:
+    """Run the ZooKeeper server of Kafka *version* with its data in *home*, and yield its address."""
+    home.mkdir(parents=True, exist_ok=True)
+    (port,) = free_ports(1)
+    configuration, log = home / "zookeeper.properties", home / "zookeeper.log"
+    configuration.write_text(
+        f"dataDir={home / 'data'}\nclientPortAddress=127.0.0.1\nclientPort={port}\nadmin.enableServer=false\n"
+    )
+    jvm = ["java", *FLAGS, *_LOGGING, "-Dzookeeper.jmx.log4j.disable=true", "-cp", f"{jars(version)}/*"]
+    command = [*jvm, "org.apache.zookeeper.server.ZooKeeperServerMain", str(configuration)]
+    with log.open("a") as output:
+        process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=subprocess.STDOUT)
+
+    def is_listening() -> bool:
+        assert process.poll() is None, f"ZooKeeper did not start:\n{log.read_text()[-4000:]}"
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", port)) == 0
+
+    try:
+        until("ZooKeeper listens", is_listening, timeout_s=START_S)
+        yield f"127.0.0.1:{port}"
+    finally:
+        process.kill()
+        process.wait(START_S)
+
+
+@contextmanager
+def running_with_zookeeper(
+    home: Path, version: str, settings: Mapping[str, str] | None = None
+) -> Iterator[ZooKeeperKafka]:
+    """Run a new Kafka *version* and its ZooKeeper server in *home*. Both are stopped at the end.
+
+    To upgrade the broker, call `stop`, change `version` or `settings`, then call `configure` and `start`.
+    """
+    with running_zookeeper(home / "zookeeper", version) as zookeeper:
+        kafka = ZooKeeperKafka(home, settings or {}, version=version, zookeeper=zookeeper)
+        with _ended(kafka):
+            kafka.start()
+            yield kafka
 
 
 @contextmanager

@@ -5,21 +5,42 @@ their names.
 """
 
 from collections.abc import Mapping
+from pathlib import Path
 
-from tierd.base.errors import CorruptFile
 from tierd.base.ids import TopicPartition
-from tierd.storage.textfile import encode_rows, number, parse_rows
+from tierd.storage.textfile import LINE_ENDS, encode_rows, number, parse_rows
+
+_UNKNOWN_OFFSET = "-1"
 
 
 def parse_checkpoint(raw: bytes, where: str = "") -> dict[TopicPartition, int]:
-    """Offset by partition, in file order. Raises CorruptFile, also for a partition named twice."""
+    """Return the offset of each partition, in file order. Raises CorruptFile.
+
+    As in Kafka, the last row of a partition wins. A row with offset -1 is treated as absent.
+    """
     found: dict[TopicPartition, int] = {}
     for at, (topic, partition, offset) in parse_rows(raw, 3, where):
         tp = TopicPartition(topic, number(partition, at, where))
-        if tp in found:
-            raise CorruptFile(where, at, f"{tp} is there twice")
-        found[tp] = number(offset, at, where)
+        if offset == _UNKNOWN_OFFSET:
+            found.pop(tp, None)
+        else:
+            found[tp] = number(offset, at, where)
     return found
+
+
+def read_checkpoint(path: Path) -> dict[TopicPartition, int] | None:
+    """Read a checkpoint file as Kafka does; None if it does not exist. Raises CorruptFile, OSError.
+
+    Kafka creates the file empty, and accepts a last line without a line end. If that line was truncated its offset is
+    too low, which is the safe direction for every checkpoint.
+    """
+    try:
+        raw = path.read_bytes()
+    except FileNotFoundError:
+        return None
+    if raw.strip() in (b"", b"0"):
+        return {}
+    return parse_checkpoint(raw if raw.endswith(LINE_ENDS) else raw + b"\n", str(path))
 
 
 def encode_checkpoint(offsets: Mapping[TopicPartition, int]) -> bytes:

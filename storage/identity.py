@@ -3,47 +3,80 @@
 import hashlib
 import os
 import time
+from dataclasses import replace
 from pathlib import Path
 
 from tierd.base.disk import Disk, publish
 from tierd.base.errors import CorruptFile, StartRefused
-from tierd.base.ids import ID_BYTES, Uuid
+from tierd.base.ids import ID_BYTES, NO_ID, Uuid
 from tierd.storage.metadata import (
+    ZOOKEEPER_VERSION,
     MetaProperties,
     encode_meta_properties,
     encode_partition_metadata,
     parse_meta_properties,
     parse_partition_metadata,
 )
-from tierd.storage.names import META_PROPERTIES, PARTITION_METADATA
+from tierd.storage.names import META_PROPERTIES, PARTITION_METADATA, TIERD_PROPERTIES
+
+
+def read_identity(directory: Path) -> MetaProperties | None:
+    """Return `meta.properties` combined with the ids that tierd assigned; None if the file does not exist.
+
+    Raises CorruptFile, OSError.
+    """
+    found = _read_meta(directory / META_PROPERTIES)
+    assigned = None if found is None else _read_meta(directory / TIERD_PROPERTIES)
+    if found is None or assigned is None:
+        return found
+    # The registry refers to the assigned directory id, so it stays in use if Kafka adds its own later.
+    return replace(
+        found,
+        cluster_id=found.cluster_id or assigned.cluster_id,
+        directory_id=assigned.directory_id or found.directory_id,
+    )
+
+
+def _read_meta(path: Path) -> MetaProperties | None:
+    try:
+        return parse_meta_properties(path.read_bytes(), str(path))
+    except FileNotFoundError:
+        return None
 
 
 def identify(directory: Path, disk: Disk, node_id: int, cluster_id: str | None) -> MetaProperties:
     """Read the directory's identity, or give it one. What Kafka wrote is kept; only what is missing is added.
 
+    The `meta.properties` of a ZooKeeper-mode broker is never changed: that broker refuses to start if the file differs
+    between its log directories or names another cluster than ZooKeeper. Missing ids go to `tierd.properties` instead.
+
     Raises StartRefused when it belongs to another node or cluster.
     """
     path = directory / META_PROPERTIES
     try:
-        found = parse_meta_properties(path.read_bytes(), str(path))
-    except FileNotFoundError:
-        found = MetaProperties(node_id=None, cluster_id=None, directory_id=None)
+        found = read_identity(directory)
     except CorruptFile as error:
         raise StartRefused(
             f"{error}; put the right file back, or move it away to give the directory a new id"
         ) from error
+    if found is None:
+        found = MetaProperties(node_id=None, cluster_id=None, directory_id=None)
+        if (directory / TIERD_PROPERTIES).exists():
+            disk.unlink(directory / TIERD_PROPERTIES)
     if found.node_id is not None and found.node_id != node_id:
         raise StartRefused(f"{path} is node {found.node_id}'s, this is node {node_id}; set node.id = {found.node_id}")
     if cluster_id is not None and found.cluster_id is not None and found.cluster_id != cluster_id:
         raise StartRefused(f"{path} belongs to cluster {found.cluster_id}, this is cluster {cluster_id}")
-    whole = MetaProperties(
+    whole = replace(
+        found,
         node_id=node_id,
         cluster_id=found.cluster_id or cluster_id or str(_new_id()),
         directory_id=found.directory_id or _new_id(),
     )
     if whole != found:
         written = time.strftime("%a %b %d %H:%M:%S UTC %Y", time.gmtime())
-        publish(disk, path, encode_meta_properties(whole, written))
+        target = directory / TIERD_PROPERTIES if found.version == ZOOKEEPER_VERSION else path
+        publish(disk, target, encode_meta_properties(whole, written))
     return whole
 
 
@@ -59,9 +92,10 @@ def topic_id_of(directory: Path) -> Uuid | None:
     """The topic id that a partition directory names; None when the file is missing or does not parse."""
     path = directory / PARTITION_METADATA
     try:
-        return parse_partition_metadata(path.read_bytes(), str(path))
+        found = parse_partition_metadata(path.read_bytes(), str(path))
     except (FileNotFoundError, CorruptFile):
         return None
+    return None if found == NO_ID else found
 
 
 def stand_in_id(topic: str) -> Uuid:

@@ -13,8 +13,10 @@ from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
 from tierd.base.properties import parse_properties
 
-_PARTITION = re.compile(rb"version: 0\ntopic_id: ([A-Za-z0-9_-]{22})\n?")
-_META_VERSION = "1"
+_PARTITION = re.compile(rb"version:[ \t]+\d{1,9}(?:\r\n|\r|\n)topic_id:[ \t]+([A-Za-z0-9_-]{22})(?:\s.*)?", re.DOTALL)
+"""Kafka ignores later lines and accepts later versions, so that a broker can be downgraded."""
+ZOOKEEPER_VERSION, KRAFT_VERSION = 0, 1
+_NODE_KEYS = {ZOOKEEPER_VERSION: "broker.id", KRAFT_VERSION: "node.id"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -24,6 +26,8 @@ class MetaProperties:
     node_id: int | None
     cluster_id: str | None
     directory_id: Uuid | None
+    version: int = KRAFT_VERSION
+    """0 for a broker in ZooKeeper mode, whose `broker.id` is the node id."""
 
 
 def parse_partition_metadata(raw: bytes, where: str = "") -> Uuid:
@@ -40,28 +44,32 @@ def encode_partition_metadata(topic_id: Uuid) -> bytes:
 
 def parse_meta_properties(raw: bytes, where: str = "") -> MetaProperties:
     """Raises CorruptFile for another version or values of the wrong form."""
-    values = _properties(raw, where)
-    version = values.get("version")
-    if version != _META_VERSION:
-        raise CorruptFile(where, 0, f"version {version!r}, only {_META_VERSION} is known")
-    node, directory = values.get("node.id"), values.get("directory.id")
-    if node is not None and not re.fullmatch(r"\d{1,10}", node, re.ASCII):
-        raise CorruptFile(where, 0, f"node.id {node!r} is not a number")
+    values = parse_properties(raw.decode("latin-1"))  # the encoding of Java's Properties.load
+    text = values.get("version", "0" if "broker.id" in values else "").strip()
+    if text not in ("0", "1"):
+        raise CorruptFile(where, 0, f"unsupported version {text!r}: expected 0 (ZooKeeper) or 1 (KRaft)")
+    version = int(text)
+    node, directory = values.get(_NODE_KEYS[version]), values.get("directory.id")
+    if node is not None and not re.fullmatch(r"\d{1,10}\s*", node, re.ASCII):
+        raise CorruptFile(where, 0, f"{_NODE_KEYS[version]} {node!r} is not a number")
     try:
         directory_id = None if directory is None else Uuid.parse(directory)
     except ValueError as error:
         raise CorruptFile(where, 0, f"directory.id: {error}") from error
     return MetaProperties(
-        node_id=None if node is None else int(node), cluster_id=values.get("cluster.id"), directory_id=directory_id
+        node_id=None if node is None else int(node),
+        cluster_id=values.get("cluster.id"),
+        directory_id=directory_id,
+        version=version,
     )
 
 
 def encode_meta_properties(meta: MetaProperties, written: str) -> bytes:
     """*written* is the date line, which Kafka puts there for people."""
     values = {
-        "node.id": None if meta.node_id is None else str(meta.node_id),
+        _NODE_KEYS[meta.version]: None if meta.node_id is None else str(meta.node_id),
         "directory.id": None if meta.directory_id is None else str(meta.directory_id),
-        "version": _META_VERSION,
+        "version": str(meta.version),
         "cluster.id": meta.cluster_id,
     }
     return encode_properties({key: value for key, value in values.items() if value is not None}, ["", written])
@@ -82,17 +90,10 @@ def encode_clean_shutdown(broker_epoch: int) -> bytes:
     return f'{{"version":0,"brokerEpoch":{broker_epoch}}}'.encode()
 
 
-def _properties(raw: bytes, where: str) -> dict[str, str]:
-    try:
-        return parse_properties(raw.decode("ascii"))
-    except UnicodeDecodeError as error:
-        raise CorruptFile(where, error.start, "not a properties file") from error
-
-
 def encode_properties(values: Mapping[str, str], comments: list[str]) -> bytes:
     lines = [f"#{comment}" for comment in comments]
     lines += [f"{_escape(key)}={_escape(value)}" for key, value in values.items()]
-    return "".join(f"{line}\n" for line in lines).encode("ascii")
+    return "".join(f"{line}\n" for line in lines).encode("latin-1")
 
 
 def _escape(text: str) -> str:

@@ -13,6 +13,8 @@ from tierd.base.ids import TopicPartition
 # In each data directory:
 LOCK = ".lock"
 META_PROPERTIES = "meta.properties"
+TIERD_PROPERTIES = "tierd.properties"
+"""The ids that tierd assigned to a ZooKeeper-mode directory. Kafka ignores plain files that it does not know."""
 CLEAN_SHUTDOWN = ".kafka_cleanshutdown"
 RECOVERY_POINT_CHECKPOINT = "recovery-point-offset-checkpoint"
 REPLICATION_CHECKPOINT = "replication-offset-checkpoint"

@@ -12,7 +12,7 @@ from pathlib import Path
 from tierd.base.disk import Disk, publish
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import TopicPartition
-from tierd.storage.checkpoints import encode_checkpoint, parse_checkpoint
+from tierd.storage.checkpoints import encode_checkpoint, parse_checkpoint, read_checkpoint
 
 log = logging.getLogger(__name__)
 
@@ -31,14 +31,13 @@ class OffsetFiles:
         """Empty when the file is missing or broken: everybody then takes the careful value."""
         path = self._directory / name
         try:
-            raw = path.read_bytes()
-            found = parse_checkpoint(raw, str(path)) if raw else {}  # Kafka makes an empty one before it has rows
-        except FileNotFoundError:
-            return {}
+            found = read_checkpoint(path)
         except CorruptFile as error:
             log.warning("checkpoint is not readable, going on without", extra={"file": name, "reason": str(error)})
             return {}
-        self._written[name] = (0, raw)
+        if found is None:
+            return {}
+        self._written[name] = (0, encode_checkpoint(found) if found else b"")
         return found
 
     def known(self, name: str) -> bool:

@@ -5,22 +5,28 @@ from collections.abc import Iterable, Iterator
 from tierd.base.errors import CorruptFile
 
 _VERSION = "0"
+LINE_ENDS = (b"\n", b"\r")
 
 
 def parse_rows(raw: bytes, fields: int, where: str) -> Iterator[tuple[int, list[str]]]:
-    """(position of the row, its *fields* words) for each row. Raises CorruptFile for anything else in the file."""
-    lines, position = raw.split(b"\n"), 0
-    if len(lines) < 3 or lines[-1] or lines[0] != _VERSION.encode():
+    """Yield the byte position and the *fields* words of each row. Raises CorruptFile.
+
+    As in Kafka, lines end with LF, CRLF or CR, and any run of whitespace separates words. A last line without a line
+    end is refused, because its number may be truncated.
+    """
+    lines = raw.splitlines(keepends=True)
+    if len(lines) < 2 or not raw.endswith(LINE_ENDS) or lines[0].strip() != _VERSION.encode():
         raise CorruptFile(where, 0, "it does not begin with version 0 and a count, or its last line has no end")
-    if not lines[1].isdigit() or int(lines[1]) != len(lines) - 3:
-        raise CorruptFile(where, 2, f"the count {lines[1]!r} does not match {len(lines) - 3} rows")
-    position = len(lines[0]) + len(lines[1]) + 2
-    for line in lines[2:-1]:
-        words = line.decode("utf-8", "replace").split(" ")
+    count, rows = lines[1].strip(), lines[2:]
+    if count != str(len(rows)).encode():
+        raise CorruptFile(where, len(lines[0]), f"the count {count[:40]!r} does not match {len(rows)} rows")
+    position = len(lines[0]) + len(lines[1])
+    for line in rows:
+        words = [word.decode("utf-8", "replace") for word in line.split()]
         if len(words) != fields:
-            raise CorruptFile(where, position, f"a row needs {fields} words, got {line!r}")
+            raise CorruptFile(where, position, f"a row needs {fields} words, got {line[:300].rstrip()!r}")
         yield position, words
-        position += len(line) + 1
+        position += len(line)
 
 
 def encode_rows(rows: Iterable[str]) -> bytes:
@@ -30,6 +36,6 @@ def encode_rows(rows: Iterable[str]) -> bytes:
 
 def number(word: str, position: int, where: str) -> int:
     """A decimal number of at most 64 bits. Raises CorruptFile."""
-    if not word.isascii() or not word.isdigit() or int(word) >= 2**63:
-        raise CorruptFile(where, position, f"{word!r} is not a number")
+    if not word.isascii() or not word.isdigit() or len(word) > 19 or int(word) >= 2**63:
+        raise CorruptFile(where, position, f"{word[:40]!r} is not a number")
     return int(word)

@@ -15,8 +15,10 @@ from tierd.base.errors import CorruptFile, DiskFull, StartRefused
 from tierd.broker.homes import Home, unusable
 from tierd.broker.outages import NOWHERE
 from tierd.broker.registry import Registry
+from tierd.config.model import Settings
 from tierd.storage.directory import LogDirectory
-from tierd.storage.metadata import MetaProperties, parse_meta_properties
+from tierd.storage.identity import read_identity
+from tierd.storage.metadata import ZOOKEEPER_VERSION, MetaProperties
 from tierd.storage.names import META_PROPERTIES
 
 log = logging.getLogger(__name__)
@@ -37,13 +39,22 @@ class _Seen:
 
 
 def _look(path: Path) -> _Seen:
-    file = path / META_PROPERTIES
     try:
-        return _Seen(parse_meta_properties(file.read_bytes(), str(file)))
-    except (FileNotFoundError, CorruptFile):
+        return _Seen(read_identity(path))
+    except CorruptFile:
         return _Seen(None)
     except OSError as error:
         return _Seen(None, str(error))
+
+
+def with_adopted_node_id(settings: Settings) -> Settings:
+    """Use the `broker.id` of ZooKeeper-mode data directories as the node id, unless `node.id` is configured."""
+    if "node_id" in settings.model_fields_set:
+        return settings
+    for meta in (_look(path).meta for path in settings.data_dirs):
+        if meta is not None and meta.version == ZOOKEEPER_VERSION and meta.node_id is not None:
+            return settings.model_copy(update={"node_id": meta.node_id})
+    return settings
 
 
 @dataclass(slots=True)

@@ -12,6 +12,7 @@ from tierd.base.exits import Exit
 from tierd.broker.broker import Broker
 from tierd.config.explain import adopted
 from tierd.config.model import OWN, Settings
+from tierd.daemon.directories import with_adopted_node_id
 from tierd.daemon.monitor import Monitor
 from tierd.daemon.parts import Opened, assemble, assemble_archive
 from tierd.daemon.reload import Read, Reloading
@@ -43,7 +44,8 @@ def run(
     Raises StartRefused, and whatever ended a task that must not end: the service manager starts tierd again.
     """
     descriptors.raise_limit()
-    return asyncio.run(_Run(settings, read, take_over, recover, lost).main())
+    settings = with_adopted_node_id(settings)
+    return asyncio.run(_Run(settings, lambda: with_adopted_node_id(read()), take_over, recover, lost).main())
 
 
 class _Run:

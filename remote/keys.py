@@ -107,7 +107,14 @@ class NodeKey:
     node: int
 
 
-Key = SegmentObject | TopicFileKey | HeadKey | PageKey | ArchiveKey | OwnerKey | NumberedKey | NodeKey
+@dataclass(frozen=True, slots=True)
+class TopicIdsKey:
+    """The ids that tierd assigned to the topics of this name."""
+
+    topic: str
+
+
+Key = SegmentObject | TopicFileKey | TopicIdsKey | HeadKey | PageKey | ArchiveKey | OwnerKey | NumberedKey | NodeKey
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,6 +156,13 @@ class Keys:
 
     def topic_file(self, topic: str, topic_id: Uuid) -> str:
         return f"{self.topics_folder}{topic}-{topic_id}.json"
+
+    @property
+    def topic_ids_folder(self) -> str:
+        return f"{self.own_folder}ids/"
+
+    def topic_ids(self, topic: str) -> str:
+        return f"{self.topic_ids_folder}{topic}.json"
 
     @property
     def partitions_folder(self) -> str:
@@ -253,6 +267,8 @@ def _parse_own(parts: list[str]) -> Key | None:
         case ["topics", name] if name.endswith(".json"):
             topic = _parse_topic(name.removesuffix(".json"))
             return None if topic is None else TopicFileKey(*topic)
+        case ["ids", name] if name.endswith(".json") and _TOPIC.fullmatch(name.removesuffix(".json")):
+            return TopicIdsKey(name.removesuffix(".json"))
         case ["nodes", name] if name.endswith(".json"):
             node = _parse_number(name.removesuffix(".json"))
             return None if node is None else NodeKey(node)

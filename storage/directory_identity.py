@@ -1,0 +1,58 @@
+"""Distinguishes a directory from a later one with the same path.
+
+File systems reuse inode numbers immediately, so the inode's generation number or birth time is needed as well. The
+identity survives renames and reboots, but not copying.
+"""
+
+import ctypes
+import fcntl
+import hashlib
+import os
+import struct
+from pathlib import Path
+from typing import NamedTuple
+
+_FS_IOC_GETVERSION = 0x80087601
+_AT_EMPTY_PATH = 0x1000
+_STATX_BTIME = 0x800
+_STATX = struct.Struct("=I76xqI164x")  # stx_mask, stx_btime.tv_sec, stx_btime.tv_nsec
+_statx = getattr(ctypes.CDLL(None), "statx", None)
+
+
+class DirectoryIdentity(NamedTuple):
+    digest: str
+    is_unique: bool
+    """False if the file system reports only an inode number, which a later directory may have too."""
+
+
+def identify_directory(path: Path) -> DirectoryIdentity:
+    """Raises OSError."""
+    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        return identify_open_directory(fd)
+    finally:
+        os.close(fd)
+
+
+def identify_open_directory(fd: int) -> DirectoryIdentity:
+    """Raises OSError."""
+    generation, birth_ns = _read_generation(fd), _read_birth_ns(fd)
+    digest = hashlib.sha256(f"{os.fstat(fd).st_ino} {generation} {birth_ns}".encode()).hexdigest()[:24]
+    return DirectoryIdentity(digest, is_unique=bool(generation or birth_ns))
+
+
+def _read_generation(fd: int) -> int:
+    """Return 0 if the file system does not report one."""
+    try:
+        return int.from_bytes(fcntl.ioctl(fd, _FS_IOC_GETVERSION, bytes(8)), "little")
+    except OSError:
+        return 0
+
+
+def _read_birth_ns(fd: int) -> int:
+    """Return 0 if the C library, the kernel or the file system does not report one."""
+    result = ctypes.create_string_buffer(_STATX.size)
+    if _statx is None or _statx(fd, b"", _AT_EMPTY_PATH, _STATX_BTIME, result) != 0:
+        return 0
+    mask, seconds, nanoseconds = _STATX.unpack(result.raw)
+    return int(seconds * 1_000_000_000 + nanoseconds) if mask & _STATX_BTIME else 0

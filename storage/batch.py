@@ -1,4 +1,4 @@
-"""Record batches, format v2: patching, walking and building whole ones (storage/FORMAT.md, "Record batch").
+"""Whole record batches: walking any format, patching and building format v2 (storage/FORMAT.md, "Record batch").
 
 The header itself is in `header.py`; its names are handed on here, so that callers need one import.
 """
@@ -28,6 +28,7 @@ from tierd.storage.header import (
     encode_header,
     parse_header,
 )
+from tierd.storage.legacy import resolve_wrapper
 from tierd.storage.records import Record, encode_records
 
 __all__ = [
@@ -106,6 +107,8 @@ def walk(buf: Buffer, where: str = "") -> Iterator[tuple[int, BatchHeader]]:
         if position + header.size_bytes > view.nbytes:
             left = view.nbytes - position
             raise CorruptFile(where, position, f"batch of {header.size_bytes} bytes, only {left} are there")
+        if header.is_wrapper:
+            header = resolve_wrapper(view[position:], header)
         yield position, header
         position += header.size_bytes
 

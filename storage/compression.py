@@ -28,6 +28,9 @@ _GZIP_WBITS = 31
 _XERIAL_MAGIC = b"\x82SNAPPY\x00"
 _XERIAL_HEADER = _XERIAL_MAGIC + b"\x00\x00\x00\x01\x00\x00\x00\x01"
 _XERIAL_BLOCK_BYTES = 32 * 1024
+_LZ4_MAGIC = b"\x04\x22\x4d\x18"
+_XXH32_PRIMES = (2654435761, 2246822519, 3266489917, 668265263, 374761393)
+_U32_MASK = 0xFFFFFFFF
 _SNAPPY_MOST = 64
 """A snappy copy of 3 bytes gives at most 64: a block that claims more than this ratio lies about its size."""
 
@@ -98,6 +101,38 @@ def compress(codec: int, data: Buffer, *, level: int | None = None) -> bytes:
             return zstandard.ZstdCompressor(level=3 if level is None else level).compress(memoryview(data))
 
 
+def fix_lz4_header_checksum(data: memoryview) -> Buffer:
+    """Return a copy of the LZ4 frame *data* with a correct header checksum; other bytes are returned as they are.
+
+    In message format v0, Kafka included the frame's magic number in this checksum (KAFKA-3160).
+    """
+    start = len(_LZ4_MAGIC)
+    if data[:start] != _LZ4_MAGIC or data.nbytes <= start:
+        return data
+    flags = data[start]
+    stop = start + 2 + (8 if flags & 0x08 else 0) + (4 if flags & 0x01 else 0)  # content size, dictionary id
+    if data.nbytes <= stop:
+        return data
+    fixed = bytearray(data)
+    fixed[stop] = _short_xxh32(data[start:stop]) >> 8 & 0xFF
+    return fixed
+
+
+def _short_xxh32(data: memoryview) -> int:
+    """XXH32 with seed 0 of fewer than 16 bytes."""
+    p1, p2, p3, p4, p5 = _XXH32_PRIMES
+    state, words_end = p5 + data.nbytes, data.nbytes & ~3
+    for at in range(0, words_end, 4):
+        state = (state + int.from_bytes(data[at : at + 4], "little") * p3) & _U32_MASK
+        state = (state << 17 | state >> 15) * p4 & _U32_MASK
+    for byte in data[words_end:]:
+        state = (state + byte * p5) & _U32_MASK
+        state = (state << 11 | state >> 21) * p1 & _U32_MASK
+    state = (state ^ state >> 15) * p2 & _U32_MASK
+    state = (state ^ state >> 13) * p3 & _U32_MASK
+    return state ^ state >> 16
+
+
 def _gzip(data: memoryview) -> Iterator[Buffer]:
     rest: Buffer = data
     while memoryview(rest).nbytes:
@@ -137,7 +172,7 @@ def _snappy_block(block: memoryview) -> Buffer:
         shift += 7
         if byte < 0x80:
             break
-    if claimed > _SNAPPY_MOST * block.nbytes:
+    if claimed > min(_SNAPPY_MOST * block.nbytes, LIMIT_BYTES):
         raise _Damage(f"a block of {block.nbytes} bytes claims to hold {claimed}")
     plain: Buffer = cramjam.snappy.decompress_raw(block)
     return plain

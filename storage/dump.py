@@ -17,11 +17,10 @@ from tierd.storage.batch import BatchHeader, ControlType, parse_control
 from tierd.storage.checkpoints import parse_checkpoint
 from tierd.storage.compression import Codec
 from tierd.storage.epochs import parse_epochs
-from tierd.storage.header import HEADER_BYTES, parse_header
 from tierd.storage.index import OffsetIndex, parse_index
 from tierd.storage.metadata import parse_clean_shutdown, parse_meta_properties, parse_partition_metadata
 from tierd.storage.records import Record, iter_records
-from tierd.storage.scan import scan_segment
+from tierd.storage.scan import read_header, scan_segment
 from tierd.storage.snapshot import parse_snapshot
 from tierd.storage.timeindex import TimeIndex, parse_time_index
 from tierd.storage.txnindex import parse_txn_index
@@ -119,7 +118,7 @@ def _log(path: Path, base: int | None, records: bool) -> Iterator[Line]:
     with path.open("rb", buffering=0) as file:
         fd = file.fileno()
         if base is None:
-            base = parse_header(os.pread(fd, HEADER_BYTES, 0), 0, path.name).base_offset if size_bytes else 0
+            base = read_header(fd, 0, path.name).base_offset if size_bytes else 0
         scan = scan_segment(fd, size_bytes, base, path.name)
         for position, header in scan:
             yield _batch(position, header)
@@ -163,6 +162,7 @@ def _batch(position: int, header: BatchHeader) -> Line:
             "control": header.control,
             "delete_horizon": header.delete_horizon,
             "crc": header.crc,
+            "magic": header.magic,
         },
     )
 

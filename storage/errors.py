@@ -5,7 +5,7 @@ The table in ENGINE.md, "Append", says which batch meets which. DiskFull is in t
 
 from dataclasses import dataclass
 
-from tierd.base.errors import TierdError
+from tierd.base.errors import CorruptFile, TierdError
 
 
 @dataclass(frozen=True, slots=True)
@@ -15,6 +15,18 @@ class RecordError:
     batch_index: int
     """Number of the record within its batch, from 0."""
     message: str
+
+
+class UnknownFormat(CorruptFile):
+    """A well-framed batch has a message format that this version does not know. It must never be repaired."""
+
+    def __init__(self, where: str, position: int, magic: int) -> None:
+        super().__init__(
+            where,
+            position,
+            f"unknown message format v{magic} (magic {magic}); this version of tierd reads v0, v1 and v2",
+        )
+        self.magic = magic
 
 
 class Repairing(TierdError):

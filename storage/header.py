@@ -1,30 +1,47 @@
-"""The 61-byte header of a record batch, format v2 (storage/FORMAT.md, "Record batch").
+"""The header of a record batch (storage/FORMAT.md, "Record batch" and "Message formats v0 and v1").
 
-Base offset and leader epoch lie outside the CRC, so the broker assigns both without a new CRC.
+Base offset and leader epoch lie outside the CRC, so the broker assigns both without a new CRC. A message in format v0
+or v1 is presented as a batch without leader epoch or producer.
 """
 
 import struct
+import zlib
 from dataclasses import dataclass
 
 from crc32c import crc32c
 from typing_extensions import Buffer
 
 from tierd.base.errors import CorruptFile
+from tierd.storage.errors import UnknownFormat
+from tierd.storage.index import MAX_RELATIVE
 
 _HEADER = struct.Struct(">qiibIhiqqqhii")
 HEADER_BYTES = 61
 assert _HEADER.size == HEADER_BYTES
 _CRC = struct.Struct(">I")
+_LENGTH = struct.Struct(">i")
+_FRAME = struct.Struct(">qi4xb")  # offset, length, magic: at the same positions in every format
+_LEGACY_HEADER = struct.Struct(">qiIbBq")  # offset, length, CRC, magic, attributes, timestamp (v1 only)
+MIN_BATCH_BYTES = 26
+"""The size of a v0 message without key and value. A complete batch may be shorter than HEADER_BYTES."""
+MAX_DECODED_BATCH_BYTES = 128 * 1024 * 1024
+"""A scan does not load a larger batch to decode it. Kafka's default request limit is 100 MiB."""
 
 LENGTH_END = 12
 """The length field counts the bytes after byte 12."""
 MAGIC = 2
+MAGIC_AT = 16
 CRC_AT = 17
 CRC_START = 21
 """The CRC-32C covers the batch from here (the attributes) to its end."""
 ATTRIBUTES_AT = 21
 LEADER_EPOCH_AT = 12
 MAX_TIMESTAMP_AT = 35
+NO_TIMESTAMP = -1
+LEGACY_CRC_START = MAGIC_AT
+"""The CRC-32 of a v0 or v1 message precedes this position and covers the rest of the message."""
+LEGACY_KEY_AT = {0: 18, 1: 26}
+"""Position of the key length, by magic."""
 
 # The bits of `attributes` are persisted: do not change.
 CODEC_MASK = 0x07
@@ -90,26 +107,92 @@ class BatchHeader:
     def has_producer(self) -> bool:
         return self.producer_id >= 0
 
+    @property
+    def is_legacy(self) -> bool:
+        """Whether this is a message in format v0 or v1."""
+        return self.magic < MAGIC
+
+    @property
+    def is_wrapper(self) -> bool:
+        """Whether this is a compressed v0 or v1 message, which contains further messages."""
+        return self.magic < MAGIC and bool(self.attributes & CODEC_MASK)
+
+    @property
+    def lacks_max_timestamp(self) -> bool:
+        """Whether `max_timestamp_ms` is missing or impossible, so that only the records have the real value.
+
+        Sarama up to 1.45.0 sends -1.
+        """
+        max_ms = self.max_timestamp_ms
+        if max_ms >= self.base_timestamp_ms and max_ms >= 0:
+            return False
+        if self.magic < MAGIC or self.attributes & LOG_APPEND_TIME or not self.count:
+            return False
+        return max_ms < 0 or not self.attributes & DELETE_HORIZON
+
 
 def parse_header(buf: Buffer, position: int = 0, where: str = "") -> BatchHeader:
     """The header at *position*; the batch itself need not lie in *buf* whole.
 
-    Raises CorruptFile when 61 bytes are not there, the magic is not 2, or the size is too small for a batch.
+    Pass HEADER_BYTES bytes, or fewer where the log ends. Nothing is decompressed, so a v0 or v1 wrapper appears as one
+    record at its last offset; `scan.read_header`, `SegmentScan` and `batch.walk` give its first offset and count.
+
+    Raises CorruptFile if the header is truncated, the magic is unknown, or the size is too small for a batch.
     """
     try:
         base, length, epoch, magic, crc, attributes, delta, first_ms, max_ms, pid, pepoch, sequence, count = (
             _HEADER.unpack_from(buf, position)
         )
-    except struct.error as error:
-        raise CorruptFile(where, position, f"no room for a batch header of {HEADER_BYTES} bytes") from error
+    except struct.error:
+        return _parse_legacy_header(buf, position, where)
     if magic != MAGIC:
-        raise CorruptFile(where, position, f"batch magic {magic}, only {MAGIC} is known")
+        return _parse_legacy_header(buf, position, where)
     size_bytes = length + LENGTH_END
     if size_bytes < HEADER_BYTES:
         raise CorruptFile(where, position, f"batch of {size_bytes} bytes, its header alone has {HEADER_BYTES}")
     return BatchHeader(
         base, size_bytes, epoch, magic, crc, attributes, delta, first_ms, max_ms, pid, pepoch, sequence, count
     )  # fmt: skip
+
+
+def _parse_legacy_header(buf: Buffer, position: int, where: str) -> BatchHeader:
+    """Parse what is not a complete v2 header.
+
+    The key and value lengths are checked as far as *buf* has them. This tells a v0 message from a torn v2 header that
+    is followed by zeros.
+    """
+    available = memoryview(buf).nbytes - position
+    if available < MIN_BATCH_BYTES or memoryview(buf)[position + MAGIC_AT] == MAGIC:
+        raise CorruptFile(where, position, f"no room for a batch header of {HEADER_BYTES} bytes")
+    offset, length, crc, magic, attributes, timestamp_ms = _LEGACY_HEADER.unpack_from(buf, position)
+    if magic not in LEGACY_KEY_AT:
+        raise CorruptFile(where, position, f"batch magic {magic}, only 0 to {MAGIC} are known")
+    size_bytes, at = length + LENGTH_END, LEGACY_KEY_AT[magic]
+    valid = size_bytes >= at + 2 * _LENGTH.size
+    if valid and at + _LENGTH.size <= available:
+        at += _LENGTH.size + max(_LENGTH.unpack_from(buf, position + at)[0], 0)
+        valid = at + _LENGTH.size <= size_bytes
+        if valid and at + _LENGTH.size <= available:
+            valid = at + _LENGTH.size + max(_LENGTH.unpack_from(buf, position + at)[0], 0) == size_bytes
+    if not valid:
+        raise CorruptFile(where, position, f"no batch begins here (magic {magic}, {size_bytes} bytes)")
+    attributes &= CODEC_MASK | LOG_APPEND_TIME if magic else CODEC_MASK
+    time_ms = timestamp_ms if magic else NO_TIMESTAMP
+    return BatchHeader(offset, size_bytes, -1, magic, crc, attributes, 0, time_ms, time_ms, -1, -1, -1, 1)
+
+
+def refuse_unknown_format(head: Buffer, where: str, position: int, left_bytes: int, next_offset: int) -> None:
+    """Raise UnknownFormat if *head*, the bytes at *position* of a log, starts a complete batch of a newer format.
+
+    All formats share the offset, length and magic fields. If the length exceeds the *left_bytes* of the log or the
+    offset cannot follow *next_offset*, the bytes are a torn write or corruption, and nothing is raised.
+    """
+    if memoryview(head).nbytes < _FRAME.size:
+        return
+    offset, length, magic = _FRAME.unpack_from(head)
+    fits = _FRAME.size <= length + LENGTH_END <= left_bytes
+    if magic > MAGIC and fits and 0 <= offset - next_offset <= MAX_RELATIVE:
+        raise UnknownFormat(where, position, magic)
 
 
 def encode_header(header: BatchHeader) -> bytes:
@@ -140,7 +223,10 @@ def check_crc(buf: Buffer, position: int, size_bytes: int) -> bool:
     """Whether the batch [position, position + size_bytes) lies in *buf* whole and unharmed."""
     view = memoryview(buf)
     stop = position + size_bytes
-    if size_bytes < HEADER_BYTES or stop > view.nbytes:
+    if size_bytes < MIN_BATCH_BYTES or stop > view.nbytes:
         return False
-    stored: int = _CRC.unpack_from(view, position + CRC_AT)[0]
-    return crc32c(view[position + CRC_START : stop]) == stored
+    is_legacy: bool = view[position + MAGIC_AT] < MAGIC
+    stored: int = _CRC.unpack_from(view, position + (LENGTH_END if is_legacy else CRC_AT))[0]
+    if is_legacy:
+        return zlib.crc32(view[position + LEGACY_CRC_START : stop]) == stored
+    return size_bytes >= HEADER_BYTES and crc32c(view[position + CRC_START : stop]) == stored

@@ -3,11 +3,10 @@
 One rule for the append path and for every rebuild, so that both write the same files.
 """
 
+from tierd.storage.header import NO_TIMESTAMP as NO_TIMESTAMP
 from tierd.storage.index import ENTRY_BYTES as OFFSET_ENTRY_BYTES
 from tierd.storage.sparse import OffsetEntries, TimeEntries
 from tierd.storage.timeindex import ENTRY_BYTES as TIME_ENTRY_BYTES
-
-NO_TIMESTAMP = -1
 
 
 class IndexBuilder:

@@ -60,8 +60,9 @@ class Lineage:
         self.save()
 
     def note(self, epoch: int, start: int) -> None:
-        """Like `enter`, but only in memory: for batches found in the log. An epoch that is known changes nothing."""
-        if self._entries and epoch <= self._entries[-1].epoch:
+        """Like `enter`, but only in memory: for batches found in the log. An epoch that is known changes nothing, nor
+        does the -1 of message formats v0 and v1."""
+        if epoch < 0 or (self._entries and epoch <= self._entries[-1].epoch):
             return
         while self._entries and self._entries[-1].start_offset >= start:
             self._entries.pop()

@@ -12,8 +12,9 @@ from typing import TypeVar
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.storage.errors import Repairing
 from tierd.storage.fdcache import FileHandle
-from tierd.storage.header import HEADER_BYTES, LENGTH_END, MAGIC, BatchHeader, parse_header
+from tierd.storage.header import HEADER_BYTES, LENGTH_END, MAGIC, BatchHeader, parse_header, refuse_unknown_format
 from tierd.storage.indexcache import IndexCache
+from tierd.storage.legacy import resolve_wrapper
 from tierd.storage.segment import Segment
 from tierd.storage.segments import Segments
 from tierd.storage.sparse import OffsetEntries
@@ -22,6 +23,7 @@ from tierd.storage.view import EMPTY_SLICE, AbortedTxn, FileSpan, LogSlice
 _HEAD = struct.Struct(">qi4xb6xi")  # base offset, length, magic, last offset delta
 _HEAD_BYTES = 27
 assert _HEAD.size == _HEAD_BYTES
+_NO_HEAD = (0, 0, -1, 0)
 _WINDOW_BYTES = 4096
 _MAX_SPANS = 64
 """A read goes no further than this many segments, so that its descriptors stay few."""
@@ -29,7 +31,8 @@ _MAX_SPANS = 64
 _Found = TypeVar("_Found")
 
 Head = tuple[int, int, int, int]
-"""Position, base offset, last offset, size in bytes of a batch."""
+"""Position, base offset, last offset, size in bytes of a batch. The base offset of a v0 or v1 wrapper is not in its
+header and is given as the last offset; `scan.read_header` finds the real one."""
 
 
 class SegmentsChanged(TierdError):
@@ -247,11 +250,14 @@ class LogReader:
             fd = segment.handle.acquire()
             try:
                 begin = self.locate(segment, fd, offset)
-                for position, base, _, size in heads(fd, begin, segment.size_bytes, segment.where):
-                    if base >= stop:
-                        return
+                for position, _, _, size in heads(fd, begin, segment.size_bytes, segment.where):
                     batch = os.pread(fd, size, position)
-                    yield parse_header(batch, 0, segment.where), batch
+                    header = parse_header(batch, 0, segment.where)
+                    if header.is_wrapper:
+                        header = resolve_wrapper(batch, header)
+                    if header.base_offset >= stop:
+                        return
+                    yield header, batch
             finally:
                 segment.handle.release()
 
@@ -302,21 +308,31 @@ def has_time(segment: Segment, fd: int, entries: OffsetEntries, time: tuple[int,
     ):
         if last >= offset:
             header = parse_header(os.pread(fd, HEADER_BYTES, position), 0, segment.where)
-            return base <= offset and header.max_timestamp_ms == timestamp_ms
+            return (base <= offset or header.is_wrapper) and header.max_timestamp_ms == timestamp_ms
     return False
 
 
-def heads(fd: int, position: int, end: int, where: str) -> Iterator[Head]:
-    """The batches from *position*, where one must begin, to *end*. Raises CorruptFile."""
+def heads(fd: int, position: int, end: int, where: str, floor: int | None = None) -> Iterator[Head]:
+    """The batches from *position*, where one must begin, to *end*. Raises CorruptFile.
+
+    If *floor*, an offset at or below the first batch, is given, a batch of a newer format raises UnknownFormat.
+    """
     window, start = b"", position
     while position < end:
-        if position + _HEAD_BYTES > start + len(window):
-            window, start = os.pread(fd, min(_WINDOW_BYTES, end - position), position), position
-            if len(window) < _HEAD_BYTES:
-                raise CorruptFile(where, position, f"no room for a batch header of {HEADER_BYTES} bytes")
-        base, length, magic, delta = _HEAD.unpack_from(window, position - start)
+        at = position - start
+        if at + HEADER_BYTES > len(window) and start + len(window) < end:
+            window, start, at = os.pread(fd, min(_WINDOW_BYTES, end - position), position), position, 0
+        base, length, magic, delta = _HEAD.unpack_from(window, at) if at + _HEAD_BYTES <= len(window) else _NO_HEAD
         size = length + LENGTH_END
-        if magic != MAGIC or size < HEADER_BYTES or delta < 0 or position + size > end:
+        if magic != MAGIC:
+            if floor is not None:
+                refuse_unknown_format(window[at : at + _HEAD_BYTES], where, position, end - position, floor)
+            try:
+                header = parse_header(window, at)
+            except CorruptFile as error:
+                raise CorruptFile(where, position, error.reason) from error
+            base, magic, delta, size = header.base_offset, header.magic, 0, header.size_bytes
+        if position + size > end or delta < 0 or (size < HEADER_BYTES and magic == MAGIC):
             raise CorruptFile(where, position, f"no batch begins here (magic {magic}, {size} bytes)")
         yield position, base, base + delta, size
         position += size

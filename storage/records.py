@@ -13,6 +13,7 @@ from tierd.base.errors import CorruptFile
 from tierd.storage import varint
 from tierd.storage.compression import LIMIT_BYTES, Codec, pieces
 from tierd.storage.header import HEADER_BYTES, BatchHeader
+from tierd.storage.legacy import iter_messages
 
 
 @dataclass(slots=True)
@@ -36,6 +37,9 @@ def iter_records(
     Raises CorruptFile, possibly after good records, when they do not decode, are not `header.count`, or one is
     larger than *limit_bytes*; the position in it is that of the batch (0) or, in a plain batch, of the record.
     """
+    if header.is_legacy:
+        yield from (Record(*message) for message in iter_messages(batch, header, where, limit_bytes))
+        return
     payload = memoryview(batch)[HEADER_BYTES : header.size_bytes]
     if header.codec == Codec.NONE:
         yield from _walk(payload, header, where)

@@ -6,15 +6,24 @@ Nobody trusts a segment further than such a walk: recovery cuts at its end, the 
 import os
 from collections.abc import Callable, Iterator
 
-from crc32c import crc32c
 from typing_extensions import Buffer
 
 from tierd.base.errors import CorruptFile
-from tierd.storage.header import CRC_START, HEADER_BYTES, BatchHeader, parse_header
+from tierd.storage.batch_check import BatchCheck
+from tierd.storage.errors import UnknownFormat
+from tierd.storage.header import (
+    HEADER_BYTES,
+    MAX_DECODED_BATCH_BYTES,
+    BatchHeader,
+    check_crc,
+    parse_header,
+    refuse_unknown_format,
+)
 from tierd.storage.index import MAX_RELATIVE
+from tierd.storage.legacy import resolve_wrapper
 
 WINDOW_BYTES = 1024 * 1024
-"""Most bytes held at once; a larger batch is checked piece by piece."""
+"""Most bytes held at once; a larger batch is checked piece by piece, unless its records have to be decoded."""
 
 Read = Callable[[int, int], Buffer]
 """(position, length) -> the bytes there, all of them unless the file ends."""
@@ -40,13 +49,16 @@ class SegmentScan:
         self.next_offset = base
         """The offset after the last good batch so far."""
         self.problem: CorruptFile | None = None
-        """What ended the scan before `size_bytes`; its position is `good_bytes`."""
+        """What ended the scan before `size_bytes`; its position is `good_bytes`. UnknownFormat is not corruption."""
 
     def __iter__(self) -> Iterator[tuple[int, BatchHeader]]:
         while self.problem is None and self.good_bytes < self._size_bytes:
             position = self.good_bytes
             try:
                 header = self._next(position)
+            except UnknownFormat as error:
+                self.problem = error
+                return
             except CorruptFile as error:
                 self.problem = CorruptFile(self._where, position, error.reason)
                 return
@@ -69,35 +81,48 @@ class SegmentScan:
 
     def _next(self, position: int) -> BatchHeader:
         """The batch at *position*, all of it checked. Raises CorruptFile."""
-        self._need(position, HEADER_BYTES)
-        header = parse_header(self._window, position - self._window_at)
-        if position + header.size_bytes > self._size_bytes:
-            left = self._size_bytes - position
+        left = self._size_bytes - position
+        self._need(position, min(HEADER_BYTES, left))
+        try:
+            header = parse_header(self._window, position - self._window_at)
+        except CorruptFile:
+            head = self._window[position - self._window_at :]
+            refuse_unknown_format(head, self._where, position, left, self.next_offset)
+            raise
+        if header.size_bytes > left:
             raise self._bad(f"batch of {header.size_bytes} bytes, only {left} are there")
         if header.base_offset < self.next_offset or header.last_offset_delta < 0:
             last = header.last_offset
             raise self._bad(f"offsets {header.base_offset} to {last} where {self.next_offset} or later must follow")
         if header.last_offset - self._base > MAX_RELATIVE:
             raise self._bad(f"offset {header.last_offset} is too far from the segment's base {self._base}")
-        if self._crc(position, header.size_bytes) != header.crc:
+        checked = self._checked(position, header)
+        if checked is None:
             raise self._bad("the CRC does not match")
-        return header
+        return checked
 
-    def _crc(self, position: int, size_bytes: int) -> int:
-        crc, at, stop = 0, position + CRC_START, position + size_bytes
-        self._need(position, min(size_bytes, WINDOW_BYTES))
-        while at < stop:
-            self._need(at, 1)
-            piece = self._window[at - self._window_at : stop - self._window_at]
-            crc = crc32c(piece, crc)
-            at += piece.nbytes
-        return crc
+    def _checked(self, position: int, header: BatchHeader) -> BatchHeader | None:
+        """Return the exact header, or None if the CRC does not match."""
+        size_bytes = header.size_bytes
+        if size_bytes <= WINDOW_BYTES or (
+            (header.is_wrapper or header.lacks_max_timestamp) and size_bytes <= MAX_DECODED_BATCH_BYTES
+        ):
+            self._need(position, size_bytes)
+            at = position - self._window_at
+            if not check_crc(self._window, at, size_bytes):
+                return None
+            return resolve_wrapper(self._window[at:], header, self.next_offset) if header.is_wrapper else header
+        check = BatchCheck(header)
+        while check.missing_bytes:
+            self._need(position, 1)
+            position += check.feed(self._window[position - self._window_at :])
+        return check.finish(self.next_offset)
 
     def _need(self, position: int, length: int) -> None:
         """Have [position, position + length) in the window, with as much behind it as fits."""
         if self._window_at <= position and position + length <= self._window_at + self._window.nbytes:
             return
-        most = min(WINDOW_BYTES, self._size_bytes - position)
+        most = min(max(WINDOW_BYTES, length), self._size_bytes - position)
         self._window_at = position
         self._window = memoryview(self._read(position, most))
         if self._window.nbytes < min(length, most):
@@ -110,6 +135,21 @@ class SegmentScan:
 def scan_segment(source: Read | int, size_bytes: int, base: int, where: str = "", *, start: int = 0) -> SegmentScan:
     """Scan a descriptor (read with pread) or whatever *source* reads from; see SegmentScan."""
     return SegmentScan(pread(source) if isinstance(source, int) else source, size_bytes, base, where, start=start)
+
+
+def read_header(source: Read | int, position: int, where: str = "") -> BatchHeader:
+    """Read the exact header of the batch at *position*, without checking its CRC. Raises CorruptFile.
+
+    This costs one small read, except for a v0 or v1 wrapper, which is read and decompressed.
+    """
+    read = pread(source) if isinstance(source, int) else source
+    try:
+        header = parse_header(read(position, HEADER_BYTES))
+    except CorruptFile as error:
+        raise CorruptFile(where, position, error.reason) from error
+    if header.is_wrapper and header.size_bytes <= MAX_DECODED_BATCH_BYTES:
+        return resolve_wrapper(read(position, header.size_bytes), header)
+    return header
 
 
 def pread(fd: int) -> Read:

@@ -11,11 +11,12 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
 
-from tierd.storage.header import HEADER_BYTES, BatchHeader, parse_header
+from tierd.storage.header import BatchHeader
 from tierd.storage.indexcache import IndexCache
 from tierd.storage.indexing import NO_TIMESTAMP
 from tierd.storage.log_read import LogReader, heads
 from tierd.storage.records import Record, iter_records
+from tierd.storage.scan import read_header
 from tierd.storage.segment import Segment
 from tierd.storage.segments import Segments
 
@@ -45,7 +46,7 @@ class Scan:
 
     def _batches(self) -> Batches:
         for position, _, _, size in heads(self.fd, self.begin, self.end, self.where):
-            header = parse_header(os.pread(self.fd, HEADER_BYTES, position), 0, self.where)
+            header = read_header(self.fd, position, self.where)
             yield header, partial(_decode, self.fd, position, size, header, self.where)
 
 

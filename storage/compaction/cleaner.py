@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 
 from tierd.base.disk import Disk
-from tierd.base.errors import DiskFull, TierdError
-from tierd.storage.batch import parse_header
+from tierd.base.errors import CorruptFile, DiskFull, TierdError
+from tierd.storage.batch import encode_batch, parse_header
 from tierd.storage.compaction.batches import BatchCleaner, Rules
 from tierd.storage.compaction.cleaned_segment import CleanedSegment, drop_files, sweep_cleaned
 from tierd.storage.compaction.grouping import Sized, groups
@@ -21,6 +21,7 @@ from tierd.storage.compaction.raw import plain_payload, raw_records
 from tierd.storage.compaction.transactions import Transactions
 from tierd.storage.header import BatchHeader
 from tierd.storage.names import Mark, Suffix, segment_file
+from tierd.storage.records import iter_records
 from tierd.storage.scan import scan_segment
 
 OnGroup = Callable[[CleanedGroup], None]
@@ -79,6 +80,8 @@ class Cleaner:
     def _enter(self, header: BatchHeader, batch: memoryview, offsets: OffsetMap, transactions: Transactions) -> bool:
         """Take a batch into the map; False when the map is full."""
         where = str(self._job.directory)
+        if header.is_legacy:
+            header, batch = _as_v2(header, batch, where)
         if header.control:
             transactions.on_control(header, batch, where)
         elif not transactions.on_data(header) and not _enter_keys(batch, header, offsets, where):
@@ -142,7 +145,10 @@ class Cleaner:
     def _clean_source(self, source: Source, cleaner: BatchCleaner, out: CleanedSegment) -> None:
         where = self._path(source, Suffix.LOG)
         for header, batch in self._batches(source):
-            kept = cleaner.clean(batch, header, where)
+            v2_header, v2_batch = _as_v2(header, batch, where) if header.is_legacy else (header, batch)
+            kept = cleaner.clean(v2_batch, v2_header, where)
+            if kept is v2_batch:
+                kept = batch
             if kept is not None:
                 out.append(kept, header if kept is batch else parse_header(kept))
             if cleaner.aborted is not None:
@@ -170,6 +176,19 @@ class Cleaner:
 
     def _path(self, source: Source, suffix: Suffix) -> str:
         return str(self._job.directory / segment_file(source.base, suffix))
+
+
+def _as_v2(header: BatchHeader, batch: memoryview, where: str) -> tuple[BatchHeader, memoryview]:
+    """Convert a v0 or v1 message to a v2 batch with the same records. Raises CorruptFile.
+
+    The cleaner works on the converted batch, but writes it only if it removes a record or sets a delete horizon.
+    """
+    records = list(iter_records(batch, header, where))
+    if records[0].offset != header.base_offset:
+        raise CorruptFile(where, 0, f"the compressed message at offset {header.last_offset} overlaps the previous one")
+    append_ms = header.max_timestamp_ms if header.log_append_time else None
+    converted = encode_batch(records, codec=header.codec, leader_epoch=-1, log_append_time_ms=append_ms)
+    return parse_header(converted), memoryview(converted)
 
 
 def _enter_keys(batch: memoryview, header: BatchHeader, offsets: OffsetMap, where: str) -> bool:

@@ -1,6 +1,7 @@
 """A scan sees every batch once, holds little of the file, and says how far it is good."""
 
 import os
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -68,8 +69,8 @@ def test_it_can_begin_at_any_batch() -> None:
         ("rd-torn-tail-0", 0, "batch of 399 bytes, only 388 are there"),
         ("rd-batch-longer-than-file-0", 0, "batch of 19962 bytes, only 399 are there"),
         ("rd-flip-last-0", 0, "the CRC does not match"),
-        ("rd-zero-tail-0", 1, "batch magic 0, only 2 is known"),
-        ("rd-garbage-tail-0", 1, "batch magic 55, only 2 is known"),
+        ("rd-zero-tail-0", 1, "no batch begins here (magic 0, 12 bytes)"),
+        ("rd-garbage-tail-0", 1, "batch magic 55, only 0 to 2 are known"),
     ],
 )
 def test_damaged_tails_end_where_kafka_cuts_them(name: str, good: int, reason: str) -> None:
@@ -81,7 +82,7 @@ def test_damaged_tails_end_where_kafka_cuts_them(name: str, good: int, reason: s
     assert scan.problem.position == scan.good_bytes
     kept = golden("kafka") / "repaired" / name / path.name
     assert kept.stat().st_size == scan.good_bytes
-    with pytest.raises(CorruptFile, match=reason):
+    with pytest.raises(CorruptFile, match=re.escape(reason)):
         scan.require_whole()
 
 

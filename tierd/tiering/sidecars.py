@@ -14,7 +14,7 @@ from tierd.storage import names
 from tierd.storage.aborted import AbortedEntries
 from tierd.storage.batch import ControlType, parse_control
 from tierd.storage.epochs import EpochEntry, encode_epochs, parse_epochs
-from tierd.storage.header import HEADER_BYTES, parse_header
+from tierd.storage.header import HEADER_BYTES, NO_TIMESTAMP, parse_header
 from tierd.storage.index import encode_entry
 from tierd.storage.records import iter_records
 from tierd.storage.sparse import OffsetEntries, TimeEntries
@@ -37,7 +37,7 @@ class Sidecars:
 
 def load(view: PartitionView, segment: SegmentView, walked: SegmentWalker) -> Sidecars:
     """All index files of a closed segment whose batches *walked* has seen. Blocking; raises CorruptFile or OSError."""
-    offset, timestamp = _sparse(view, segment)
+    offset, timestamp = _sparse(view, segment, walked)
     entries = _epochs(view.directory, segment, walked, view.log_start)
     return Sidecars(
         IndexFiles(
@@ -51,7 +51,7 @@ def load(view: PartitionView, segment: SegmentView, walked: SegmentWalker) -> Si
     )
 
 
-def _sparse(view: PartitionView, segment: SegmentView) -> tuple[bytes, bytes]:
+def _sparse(view: PartitionView, segment: SegmentView, walked: SegmentWalker) -> tuple[bytes, bytes]:
     """Offset and time index without padding; both made anew when either is missing or does not fit."""
     directory, base = view.directory, segment.base
     index, time_index = (directory / name(base) for name in (names.index_file, names.time_index_file))
@@ -61,7 +61,8 @@ def _sparse(view: PartitionView, segment: SegmentView) -> tuple[bytes, bytes]:
     except (FileNotFoundError, CorruptFile):
         return rebuild(directory, segment, view.settings.index_interval_bytes)
     beyond = len(offsets) and base + offsets.relatives[-1] >= segment.next_base
-    if beyond or (segment.size_bytes and not len(times)):
+    has_timestamps = walked.largest_ms is not None and walked.largest_ms >= 0
+    if beyond or (has_timestamps and not len(times)):
         return rebuild(directory, segment, view.settings.index_interval_bytes)
     return offsets.to_bytes(), times.to_bytes()
 
@@ -74,7 +75,7 @@ class _Builder:
         self._interval = interval_bytes
         self._since = 0
         self._running: tuple[int, int] | None = None
-        self._last_ms: int | None = None
+        self._last_ms = NO_TIMESTAMP
         self.offsets = bytearray()
         self.times = bytearray()
 
@@ -90,7 +91,7 @@ class _Builder:
 
     def close(self) -> None:
         """Add the running pair to the time index if it is above its last entry."""
-        if self._running is not None and (self._last_ms is None or self._running[0] > self._last_ms):
+        if self._running is not None and self._running[0] > self._last_ms:
             self.times += encode_time_entry(*self._running, self._base)
             self._last_ms = self._running[0]
 
@@ -172,6 +173,8 @@ def _epochs(directory: Path, segment: SegmentView, walked: SegmentWalker, log_st
 
 def _clip(entries: list[EpochEntry], segment: SegmentView) -> tuple[EpochStart, ...]:
     """Entries that hold an offset of the segment, starts not below its base."""
+    if not entries:
+        return ()
     ends = [entry.start_offset for entry in entries[1:]] + [segment.next_base]
     return tuple(
         EpochStart(entry.epoch, max(entry.start_offset, segment.base))

@@ -125,8 +125,9 @@ def test_the_log_append_bit_comes_and_goes() -> None:
 @pytest.mark.parametrize(
     ("change", "reason"),
     [
-        ({"magic": 1}, "byte 7: batch magic 1, only 2 is known"),
-        ({"magic": 0}, "byte 7: batch magic 0"),
+        ({"magic": 3}, "byte 7: batch magic 3, only 0 to 2 are known"),
+        ({"magic": 1}, r"byte 7: no batch begins here \(magic 1"),
+        ({"magic": 0}, r"byte 7: no batch begins here \(magic 0"),
         ({"size_bytes": 60}, "byte 7: batch of 60 bytes"),
         ({"size_bytes": -5}, "byte 7: batch of -5 bytes"),
     ],

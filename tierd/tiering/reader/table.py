@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 from crc32c import crc32c
 
-from tierd.base.errors import CorruptFile
-from tierd.storage.header import CRC_START, HEADER_BYTES, LENGTH_END, MAGIC
+from tierd.storage.batch_check import BatchStream
+from tierd.storage.header import CRC_START, HEADER_BYTES, LENGTH_END, MAGIC, BatchHeader
 
 _FRONT = struct.Struct(">qiibIhi")
 """Base offset to last offset delta of a batch header (storage/FORMAT.md). Alone, because a walk over small batches
@@ -93,26 +93,24 @@ class Walker:
 
     def __init__(self, where: str, at: int, *, floor: int, ceiling: int) -> None:
         """Offsets must ascend within [floor, ceiling); no CRC covers them."""
-        self._where = where
         self._at = at
         self._floor = floor
         self._ceiling = ceiling
         self._bases, self._nexts, self._stops = array("q"), array("q"), array("q")
         self._stop = 0
         """Where the whole batches so far end."""
-        self._front = bytearray()
-        """Of a header that is not whole yet."""
-        self._left = 0
-        """Bytes that the batch under way lacks."""
-        self._sum = self._crc = 0
-        """Of the batch under way: over what has come, and what it should be in the end."""
+        self._stream = BatchStream(where, ceiling)
 
     def feed(self, piece: memoryview) -> None:
         """Raises CorruptFile for a wrong CRC, anything that is no batch, and offsets that are out of order."""
-        at = self._go_on(piece) if self._left or self._front else 0
-        at = self._whole(piece, at)
-        if at < len(piece):
-            self._begin(piece[at:])
+        at = 0
+        while at < len(piece):
+            if not self._stream.in_batch:
+                at = self._whole(piece, at)
+            taken, header = self._stream.feed(piece[at:], self._at + self._stop, self._floor)
+            at += taken
+            if header is not None:
+                self._add(header)
 
     def passed(self, piece: bytes) -> bytes:
         """*piece*, once it is fed."""
@@ -124,18 +122,19 @@ class Walker:
         return BatchTable(self._bases, self._nexts, self._stops) if self._bases else None
 
     def _whole(self, piece: memoryview, at: int) -> int:
-        """Take in the batches that lie whole in *piece* from *at* on; where they end."""
+        """Fast path: add the complete v2 batches in *piece* from *at* on, and return where they end.
+
+        Anything else, including errors, is left to the stream.
+        """
         size, floor, ceiling, here = len(piece), self._floor, self._ceiling, self._stop - at
         bases, nexts, stops = self._bases, self._nexts, self._stops
         while at + HEADER_BYTES <= size:
             base, length, _, magic, crc, _, delta = _FRONT.unpack_from(piece, at)
             stop, after = at + LENGTH_END + length, base + delta + 1
             if magic != MAGIC or not floor <= base < after <= ceiling or length < HEADER_BYTES - LENGTH_END:
-                raise self._no_batch(floor, here + at)
-            if stop > size:
                 break
-            if crc32c(piece[at + CRC_START : stop]) != crc:
-                raise self._wrong(here + at)
+            if stop > size or crc32c(piece[at + CRC_START : stop]) != crc:
+                break
             floor = after
             bases.append(base)
             nexts.append(after)
@@ -144,56 +143,12 @@ class Walker:
         self._floor, self._stop = floor, here + at
         return at
 
-    def _begin(self, rest: memoryview) -> None:
-        """*rest* is the beginning of a batch, or of its header."""
-        self._front += rest[:HEADER_BYTES]
-        if len(self._front) < HEADER_BYTES:
-            return
-        _, length, _, _, self._crc, _, _ = _FRONT.unpack_from(self._front)
-        self._sum = crc32c(rest[CRC_START:])
-        self._left = LENGTH_END + length - len(rest)
-
-    def _go_on(self, piece: memoryview) -> int:
-        """The batch under way goes on with *piece*; where it ends there."""
-        at = 0
-        if not self._left:
-            at = HEADER_BYTES - len(self._front)
-            self._front += piece[:at]
-            if len(self._front) < HEADER_BYTES:
-                return len(piece)
-            self._check_front()
-        taken = piece[at : at + self._left]
-        self._sum = crc32c(taken, self._sum)
-        self._left -= len(taken)
-        if not self._left:
-            self._end()
-        return at + len(taken)
-
-    def _check_front(self) -> None:
-        base, length, _, magic, self._crc, _, delta = _FRONT.unpack_from(self._front)
-        good = magic == MAGIC and self._floor <= base <= base + delta < self._ceiling
-        if not good or length < HEADER_BYTES - LENGTH_END:
-            raise self._no_batch(self._floor, self._stop)
-        self._sum = crc32c(self._front[CRC_START:])
-        self._left = LENGTH_END + length - HEADER_BYTES
-
-    def _end(self) -> None:
-        if self._sum != self._crc:
-            raise self._wrong(self._stop)
-        base, length, _, _, _, _, delta = _FRONT.unpack_from(self._front)
-        self._front.clear()
-        self._floor = base + delta + 1
-        self._stop += LENGTH_END + length
-        self._bases.append(base)
+    def _add(self, header: BatchHeader) -> None:
+        self._floor = header.next_offset
+        self._stop += header.size_bytes
+        self._bases.append(header.base_offset)
         self._nexts.append(self._floor)
         self._stops.append(self._stop)
-
-    def _no_batch(self, floor: int, position: int) -> CorruptFile:
-        why = f"no batch over offsets in [{floor}, {self._ceiling}) begins here"
-        return CorruptFile(self._where, self._at + position, why)
-
-    def _wrong(self, position: int) -> CorruptFile:
-        return CorruptFile(self._where, self._at + position, "the CRC-32C of the batch does not match")
 
 
 def walk(data: memoryview, where: str, at: int, *, floor: int, ceiling: int) -> BatchTable | None:

@@ -195,7 +195,9 @@ class Copier:
             sending.abort()
             self._nothing_there = refused_at_once(error) and not self._indexes_sent and sending.nothing_there
             raise
-        ready = replace(ready, remote=replace(ready.remote, log_etag=log.etag))
+        ready = replace(
+            ready, remote=replace(ready.remote, log_etag=log.etag or self._fetch_etag(ready.remote.log_key))
+        )
         self._check_going()
         manifest = encode_manifest(
             manifest_of(
@@ -246,7 +248,11 @@ class Copier:
         stored = self._parts.store.put(remote.indexes_key, body, crc32c=crc, metadata=metadata_of(ready, self._owner))
         self._indexes_sent = True
         compare(stored, len(body), crc)
-        return replace(ready, remote=replace(remote, indexes_etag=stored.etag))
+        return replace(ready, remote=replace(remote, indexes_etag=stored.etag or self._fetch_etag(remote.indexes_key)))
+
+    def _fetch_etag(self, key: str) -> str | None:
+        """Request the ETag that an upload response omitted, as Ceph RGW does for multipart uploads."""
+        return self._parts.store.head(key).etag or None
 
     # --- the commit --------------------------------------------------------------------------------------------------
     def _commit(self, row: CatalogSegment, manifest: bytes) -> CatalogSegment:

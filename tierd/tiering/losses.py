@@ -126,14 +126,19 @@ def faults(store: ObjectStore, keys: Keys, rows: Sequence[CatalogSegment]) -> di
 
     Raises RemoteUnavailable.
     """
+    return faults_of(rows, list_objects(store, keys, rows))
+
+
+def list_objects(store: ObjectStore, keys: Keys, rows: Sequence[CatalogSegment]) -> list[ObjectInfo]:
+    """List the key range of *rows* (of one partition, ascending). Blocking. Raises RemoteUnavailable."""
     wanted = [row for row in rows if row.remote.size_bytes]
     if not wanted:
-        return {}
+        return []
     first = wanted[0].remote
     place = first.topic, first.part.topic_id, first.part.partition
     begin, end = (keys.at_base(*place, row.remote.base) for row in (wanted[0], wanted[-1]))
     listed = store.list(keys.partition_folder(*place), start_after=begin)
-    return faults_of(wanted, takewhile(lambda info: info.key[: len(end)] <= end, listed))
+    return list(takewhile(lambda info: info.key[: len(end)] <= end, listed))
 
 
 def faults_of(rows: Iterable[CatalogSegment], listed: Iterable[ObjectInfo]) -> dict[Uuid, str]:

@@ -1,7 +1,7 @@
 """The catalog made again from the bucket, and what of the old one nothing in the bucket says. Blocking, offline."""
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from tierd.base.clock import Clock
@@ -60,6 +60,7 @@ def rebuild(
             return _counted(made, state, ())
         try:
             differences = tuple(_differences(known, made))
+            _clear_unchecked_etags(known, made)
             _carry_over(known, made)
         finally:
             known.close()
@@ -93,6 +94,39 @@ def _differences(old: Catalog, new: Catalog) -> Iterator[Difference]:
             yield _difference(row, "not in the catalog")
         elif key in before and _facts(before[key]) != _facts(after[key]):
             yield _difference(after[key], "other sizes, offsets or keys in the catalog")
+        elif key in before and _checksums_differ(before[key], after[key]):
+            yield _difference(after[key], "other checksums in the catalog")
+        elif key in before and _has_new_etag(before[key], after[key]):
+            yield _difference(after[key], "new ETag; the content is checked at the next read")
+
+
+def _checksums_differ(old: CatalogSegment, new: CatalogSegment) -> bool:
+    pairs = ((old.remote.log_crc, new.remote.log_crc), (old.remote.indexes_crc, new.remote.indexes_crc))
+    return any(None not in pair and pair[0] != pair[1] for pair in pairs)
+
+
+def _has_new_etag(old: CatalogSegment, new: CatalogSegment) -> bool:
+    pairs = ((old.remote.log_etag, new.remote.log_etag), (old.remote.indexes_etag, new.remote.indexes_etag))
+    return any(None not in pair and pair[0] != pair[1] for pair in pairs)
+
+
+def _clear_unchecked_etags(old: Catalog, new: Catalog) -> None:
+    """Keep only the listed ETags that the old catalog confirms.
+
+    A listing does not prove that an object with a new ETag has the same content. Without an ETag, the next read checks.
+    """
+    before = _of(old, CopyState.COPY_FINISHED)
+    changed = []
+    for key, row in _of(new, CopyState.COPY_FINISHED).items():
+        listed, known = row.remote, before.get(key, row).remote
+        confirmed = replace(
+            listed,
+            log_etag=listed.log_etag if listed.log_etag == known.log_etag else None,
+            indexes_etag=listed.indexes_etag if listed.indexes_etag == known.indexes_etag else None,
+        )
+        if confirmed != listed:
+            changed.append(replace(row, remote=confirmed))
+    new.finished(*changed)
 
 
 def _of(catalog: Catalog, state: CopyState) -> dict[Key, CatalogSegment]:

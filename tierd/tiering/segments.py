@@ -29,7 +29,7 @@ class RemoteSegment:
     """Of the local file. 0: the range is empty and no object exists."""
     indexes_bytes: int
     log_etag: str | None
-    """None when unknown (taken in from a bucket whose answer gave none): read without If-Match."""
+    """A hint (see `etags`). None when unknown: the content is checked before the first read."""
     indexes_etag: str | None
     log_crc: int | None
     """CRC-32C of the whole object; None when nobody recorded it."""

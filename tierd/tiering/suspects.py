@@ -3,13 +3,19 @@
 A LIST sees sizes only. What is damaged is lost like what is missing: it is copied again while the disk has it.
 """
 
+from collections.abc import Iterable
+from functools import partial
+
 from tierd.base.ids import PartitionId, Uuid
-from tierd.remote.errors import NotFound
+from tierd.remote.errors import NotFound, ObjectArchived
 from tierd.remote.keys import ObjectKind, SegmentName
 from tierd.remote.open import Bucket
+from tierd.remote.store import ObjectInfo
+from tierd.tiering.etags import DATA_KINDS, RecordedObject, find_difference, record_etag
 from tierd.tiering.intake import entry_of
 from tierd.tiering.lifecycle import CopyState
 from tierd.tiering.rows import CatalogSegment
+from tierd.tiering.segments import RemoteSegment
 from tierd.tiering.state import TierState
 from tierd.tiering.verify.facts import Seen
 from tierd.tiering.verify.segment import check_segment
@@ -61,6 +67,37 @@ class Suspects:
             if state.losses.read(part, state.name_of(part), row, why):
                 state.tell(part)
         self._stems.pop(part, None)
+
+    async def check_new_etags(self, rows: Iterable[CatalogSegment], listed: Iterable[ObjectInfo]) -> None:
+        """Check the content of those *rows* whose *listed* ETag is empty or not the recorded one.
+
+        Call it before local copies are evicted: a listing alone does not detect other content of the same size. A
+        different object is recorded as a loss. Raises RemoteUnavailable.
+        """
+        state = self._state
+        etags = {info.key: info.etag for info in listed}
+        for row in rows:
+            for kind in DATA_KINDS if row.remote.size_bytes else ():
+                recorded = RecordedObject.of(row.remote, kind)
+                if etags.get(recorded.key) == recorded.etag or state.losses.is_damaged(row.remote.segment_id):
+                    continue
+                why = await state.blocking(partial(self._compare, row.remote, kind))
+                if why is not None and state.losses.read(row.remote.part, state.name_of(row.remote.part), row, why):
+                    state.tell(row.remote.part)
+
+    def _compare(self, segment: RemoteSegment, kind: ObjectKind) -> str | None:
+        """Describe how the object differs from what was uploaded; record its ETag if it does not. Blocking."""
+        store, recorded = self._state.bucket.store, RecordedObject.of(segment, kind)
+        try:
+            info = store.head(recorded.key)
+            difference = find_difference(store, recorded, info)
+        except (NotFound, ObjectArchived) as error:
+            return str(error)
+        if difference is not None:
+            return f"{recorded.key} was replaced: {difference}"
+        if info.etag and info.etag != recorded.etag:
+            record_etag(self._state.catalog, segment, kind, info.etag)
+        return None
 
     def _is_sound(self, segment_id: Uuid, now_ms: int) -> bool:
         seen_ms = self._sound_ms.get(segment_id)

@@ -16,9 +16,11 @@ from tierd.base.logs import Doubling
 from tierd.remote.chunks import DEFAULT_CHUNK_BYTES
 from tierd.remote.errors import KeyMissing, NotFound, PreconditionFailed
 from tierd.remote.keyring import KeyRing
+from tierd.remote.keys import ObjectKind
 from tierd.remote.ranges import ByteRange
 from tierd.remote.store import PIECE_BYTES, ObjectStore
 from tierd.storage.header import CRC_START, HEADER_BYTES, BatchHeader, parse_header
+from tierd.tiering.etags import ConditionalReads, EtagRecorder
 from tierd.tiering.reader.bodies import Bodies
 from tierd.tiering.reader.cache import DiskCache
 from tierd.tiering.reader.extents import Extent
@@ -63,9 +65,18 @@ class Fetched:
 class Fetcher:
     """GETs of ranges; a bad one is fetched once more, since it may have been damaged on the way."""
 
-    def __init__(self, store: ObjectStore, cache: DiskCache, piece_bytes: int, ring: KeyRing, clock: Clock) -> None:
+    def __init__(
+        self,
+        store: ObjectStore,
+        cache: DiskCache,
+        piece_bytes: int,
+        ring: KeyRing,
+        clock: Clock,
+        etags: EtagRecorder | None = None,
+    ) -> None:
         """*piece_bytes* is the most that one GET asks for, except to reach the end of an extent."""
         self._store = store
+        self._reads = ConditionalReads(store, etags)
         self._cache = cache
         self._piece_bytes = piece_bytes
         self._bodies = Bodies(self._manifest, ring)
@@ -84,9 +95,7 @@ class Fetcher:
         span = ByteRange(parts[0].start, parts[-1].stop)
 
         def once() -> tuple[list[bytes], T]:
-            raw = (
-                self._checked(segment, span) if checked else self._get(segment.indexes_key, segment.indexes_etag, span)
-            )
+            raw = self._checked(segment, span) if checked else self._get(segment, ObjectKind.INDEXES, span)
             stored = [(raw[part.start - span.start : part.stop - span.start], part.start) for part in parts]
             if segment.key_id is not None:
                 transform = self._bodies.of(segment).transform
@@ -100,7 +109,7 @@ class Fetcher:
         """Neither a range nor a transaction index has a checksum, and one wrong bit there shows aborted records as
         committed: the whole object is held against its CRC-32C; where nobody has kept one, two reads must agree."""
         key, aborts = segment.indexes_key, segment.layout.transaction
-        get = partial(self._get, key, segment.indexes_etag)
+        get = partial(self._get, segment, ObjectKind.INDEXES)
         if segment.key_id is not None:
             return get(span)  # each part is sealed
         if segment.indexes_crc is not None:
@@ -162,8 +171,11 @@ class Fetcher:
             self._cache.write(lambda: str(fetched().name), map(walker.passed, pieces))
             return fetched()
 
+        def request(etag: str | None) -> Fetched:
+            return self._store.pieces(segment.log_key, part.start, part.stop, use, if_match=etag)
+
         with self._there(segment.log_key, part.start):
-            return self._store.pieces(segment.log_key, part.start, part.stop, use, if_match=segment.log_etag)
+            return self._reads.run(segment, ObjectKind.LOG, request)
 
     def _large_batch(self, segment: RemoteSegment, start: int, head: memoryview) -> Fetched:
         """A batch that is larger than what was asked for, of which *head* came: the rest in pieces."""
@@ -195,18 +207,21 @@ class Fetcher:
     def _log(self, segment: RemoteSegment, part: ByteRange) -> bytes | bytearray:
         """Bytes *part* of the segment; of a transformed one only the chunks that hold them are fetched."""
         if segment.stored_bytes is None:
-            return self._get(segment.log_key, segment.log_etag, part)
+            return self._get(segment, ObjectKind.LOG, part)
         body = self._bodies.of(segment)
-        raw = self._get(segment.log_key, segment.log_etag, body.stored_range(part))
+        raw = self._get(segment, ObjectKind.LOG, body.stored_range(part))
         return body.restore(raw, part, segment.log_key)
 
     def _manifest(self, segment: RemoteSegment) -> bytes:
         with self._there(segment.manifest_key, 0):
             return self._store.get(segment.manifest_key)
 
-    def _get(self, key: str, etag: str | None, part: ByteRange) -> bytes:
+    def _get(self, segment: RemoteSegment, kind: ObjectKind, part: ByteRange) -> bytes:
+        key = segment.stem + kind
         with self._there(key, part.start):
-            data = self._store.get(key, part.start, part.stop, if_match=etag)
+            data = self._reads.run(
+                segment, kind, lambda etag: self._store.get(key, part.start, part.stop, if_match=etag)
+            )
         if len(data) != part.length:
             raise CorruptFile(key, part.start + len(data), f"the object ends here, expected {part.stop} bytes or more")
         return data
@@ -220,7 +235,9 @@ class Fetcher:
         except NotFound as error:
             raise SegmentGone(key, position, "the object is not in the bucket any more") from error
         except PreconditionFailed as error:
-            raise SegmentGone(key, position, "another object is in its place") from error
+            raise SegmentGone(
+                key, position, f"another object is in its place: {str(error).removeprefix(f'{key}: ')}"
+            ) from error
 
 
 def _no_end(segment: RemoteSegment, start: int, stop: int, table: BatchTable | None) -> CorruptFile:

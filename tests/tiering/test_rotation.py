@@ -243,10 +243,31 @@ def test_segments_that_are_gone_and_manifests_that_are_broken(place: Place) -> N
         place.store.put(broken, raw, crc32c=crc32c(raw))
         result = await bench.tierer.rotation.rotate(no_report)
         assert result.outcome is Outcome.FAILED
+        assert result.detail.startswith("2 segments stay under their key: ")
+        assert result.segments == len(rows) - 2
+        assert place.store.get(broken) == raw
+        bench.catalog.deleting(rows[0])
+        result = await bench.tierer.rotation.rotate(no_report)
         assert result.detail.startswith("1 segments stay under their key: ")
         assert broken in result.detail
-        assert result.segments == len(rows) - 1
-        assert place.store.get(broken) == raw
+
+    place.run(ring(*BOTH, active="new"), work)
+
+
+def test_missing_manifest_fails_rotation_until_it_is_restored(place: Place) -> None:
+    async def work(bench: Bench, view: PartitionView) -> None:
+        rotation = bench.tierer.rotation
+        missing = bench.catalog.segments(view.id)[1].remote.manifest_key
+        backup = place.store.get(missing)
+        place.store.delete([missing])
+        for result in (await rotation.plan(), await rotation.rotate(no_report)):
+            assert result.outcome is Outcome.FAILED
+            assert missing in result.detail
+            assert "the manifest is missing; keep key 'old'" in result.detail
+        assert {use.key_id: use.segments for use in rotation.uses()}["old"] == 1
+        place.store.put(missing, backup, crc32c=crc32c(backup))
+        assert (await rotation.rotate(no_report)).outcome is Outcome.DONE
+        assert key_ids(place) == {"new"}
 
     place.run(ring(*BOTH, active="new"), work)
 

@@ -14,6 +14,8 @@ from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import KeyMissing, NotFound, PreconditionFailed
 from tierd.remote.manifest import parse_manifest, with_data_key
+from tierd.tiering.lifecycle import CopyState
+from tierd.tiering.losses import list_objects
 from tierd.tiering.rows import CatalogSegment
 from tierd.tiering.state import COMMIT_WITHIN_MS, TierState
 from tierd.tiering.verbs import KeyUse, Outcome, PlannedRow, Report, VerbProgress, VerbResult, unclaimed
@@ -52,14 +54,22 @@ class Rotation:
         if refused is not None:
             return refused
         rows = self._state.catalog.under_other_keys(active)
-        planned = []
+        planned, missing = [], []
         for part, some in groupby(rows, lambda row: row.remote.part):
             of_part = list(some)
             first, last = of_part[0].remote, of_part[-1].remote
             size_bytes = sum(row.remote.log_bytes for row in of_part)
             planned.append(PlannedRow(part, first.topic, first.base, last.next_base, len(of_part), size_bytes))
+            try:
+                missing += await self._state.blocking(partial(self._find_missing_manifests, of_part))
+            except RemoteUnavailable as error:
+                return VerbResult(outcome=Outcome.UNAVAILABLE, detail=str(error))
         return VerbResult(
-            outcome=Outcome.DONE, segments=len(rows), bytes=sum(row.bytes for row in planned), planned=tuple(planned)
+            outcome=Outcome.FAILED if missing else Outcome.DONE,
+            detail=f"{len(missing)} segments would stay under their key: {missing[0]}" if missing else "",
+            segments=len(rows),
+            bytes=sum(row.bytes for row in planned),
+            planned=tuple(planned),
         )
 
     async def rotate(self, report: Report) -> VerbResult:
@@ -112,13 +122,15 @@ class Rotation:
 
     # --- in a thread -------------------------------------------------------------------------------------------------
     def _rewrap(self, row: CatalogSegment, active: str) -> None:
-        """Raises CorruptFile (the manifest is no good) and RemoteUnavailable. A segment that is gone needs no key."""
+        """Raises CorruptFile (the manifest is missing or invalid) and RemoteUnavailable."""
         bucket, key = self._state.bucket, row.remote.manifest_key
         for _ in range(_TRIES):
             try:
                 info, raw = bucket.store.get_with_info(key)
-            except NotFound:
-                return
+            except NotFound as error:
+                if self._is_deleted(row):
+                    return
+                raise _missing_manifest(row) from error
             encryption = parse_manifest(raw, key).encryption
             if encryption is None:
                 raise CorruptFile(key, 0, "its segment is encrypted, and it names no key")
@@ -130,7 +142,26 @@ class Rotation:
                     continue  # deleted meanwhile, or wrapped anew by a request whose answer was lost
             self._state.catalog.rewrapped(row, active, len(raw))
             return
-        raise RemoteUnavailable(f"{key}: somebody else keeps writing it")
+        raise RemoteUnavailable(f"{key}: the server rejected {_TRIES} conditional writes in a row")
+
+    def _find_missing_manifests(self, rows: Sequence[CatalogSegment]) -> list[CorruptFile]:
+        """One error for each of *rows* (of one partition, ascending) whose manifest is not listed."""
+        listed = {info.key for info in list_objects(self._state.bucket.store, self._state.bucket.keys, rows)}
+        absent = [row for row in rows if row.remote.manifest_key not in listed]
+        return [_missing_manifest(row) for row in absent if not self._is_deleted(row)]
+
+    def _is_deleted(self, row: CatalogSegment) -> bool:
+        """Whether the deletion of the segment has begun since *row* was read. It then needs no key."""
+        now = self._state.catalog.segment(row.remote.part, row.remote.base, row.remote.segment_id)
+        return now is None or now.state is not CopyState.COPY_FINISHED
+
+
+def _missing_manifest(row: CatalogSegment) -> CorruptFile:
+    reason = (
+        f"the manifest is missing; keep key {row.remote.key_id!r} until the manifest is restored and rotated,"
+        " or the loss is accepted with `tierd gaps accept`"
+    )
+    return CorruptFile(row.remote.manifest_key, 0, reason)
 
 
 def _batches(rows: Sequence[CatalogSegment]) -> Iterator[Sequence[CatalogSegment]]:

@@ -9,7 +9,7 @@ from uuid import uuid4
 
 from tierd.base.clock import Clock
 from tierd.base.disk import Disk, publish
-from tierd.base.ids import ID_BYTES, TopicPartition, Uuid
+from tierd.base.ids import TopicPartition, Uuid
 from tierd.config.topic import KIB, MIB, TopicSettings
 from tierd.config.topic_names import KRAFT_LOG
 from tierd.storage import names
@@ -24,6 +24,7 @@ from tierd.storage.gaps import GapFile
 from tierd.storage.health import DirectoryHealth, WatchedDisk
 from tierd.storage.identity import identify, stand_in_id, topic_id_of, write_topic_id
 from tierd.storage.indexcache import IndexCache
+from tierd.storage.inspection import list_log_directory
 from tierd.storage.loader import Checkpoints, LoadedLog, load_log
 from tierd.storage.log import Log
 from tierd.storage.metadata import encode_clean_shutdown
@@ -49,8 +50,6 @@ RARE_CHECKPOINTS = (names.RECOVERY_POINT_CHECKPOINT, names.LOG_START_CHECKPOINT)
 """They are also written at once where something depends on them."""
 CHECKPOINTS = (*FREQUENT_CHECKPOINTS, *RARE_CHECKPOINTS)
 
-_KRAFT_LOG_ID = Uuid((1).to_bytes(ID_BYTES, "big"))
-"""Kafka's Uuid.METADATA_TOPIC_ID."""
 NO_TOPIC_ID = "its partition.metadata is missing or broken, and nobody knows its topic's id"
 _NO_BROKER_EPOCH = -1
 _REBUILD_INTERVAL_BYTES = 4 * KIB
@@ -216,19 +215,14 @@ class LogDirectory:
 
     def _partitions(self) -> dict[TopicPartition, Path]:
         """The partition directories; those on their way out are noted for `purge`."""
-        found = {}
-        for entry in sorted(self.path.iterdir()):
-            if not entry.is_dir():
-                continue
-            tp = names.parse_partition_directory(entry.name)
-            marked = names.parse_marked_directory(entry.name)
-            if tp is not None and not _is_krafts(tp, entry):
-                found[tp] = entry
-            elif marked is not None and marked.mark is names.DirectoryMark.DELETE:
-                self.doomed.found(entry)
+        listing = list_log_directory(self.path)
+        for path, marked in listing.marked.items():
+            if marked.mark is names.DirectoryMark.DELETE:
+                self.doomed.found(path)
             else:
-                self.strange.append(entry.name)
-        return found
+                self.strange.append(path.name)
+        self.strange = sorted((*self.strange, *listing.other))
+        return dict(listing.partitions)
 
     def _identified(self, tp: TopicPartition, directory: Path, topic_id_for: TopicIdFor) -> Uuid | None:
         known = topic_id_of(directory)
@@ -390,8 +384,3 @@ class LogDirectory:
                 found.close()
             self._fds.close()
             self._lock.release()
-
-
-def _is_krafts(tp: TopicPartition, directory: Path) -> bool:
-    """Whether it is the log of Kafka's controller, and not a topic that an older tierd made under its name."""
-    return tp.topic == KRAFT_LOG and topic_id_of(directory) == _KRAFT_LOG_ID

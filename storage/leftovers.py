@@ -6,9 +6,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from tierd.base.disk import Disk
-from tierd.base.errors import CorruptFile
-from tierd.storage.compaction.unfinished import end_of, settle_swaps
-from tierd.storage.names import TMP, Mark, SegmentFile, Suffix, parse_segment_file, segment_file
+from tierd.storage.compaction.unfinished import apply_repairs
+from tierd.storage.inspection import resolve_files
+from tierd.storage.names import TMP, Suffix, parse_segment_file, segment_file
 
 log = logging.getLogger(__name__)
 
@@ -31,62 +31,17 @@ class PartitionFiles:
 
 
 def tidy(directory: Path, disk: Disk) -> PartitionFiles:
-    """Finish or undo what was under way, and give the files that are left."""
-    marked: dict[Mark, list[SegmentFile]] = {mark: [] for mark in Mark}
+    """Finish or undo interrupted swaps and deletions, and return the remaining files. Raises OSError."""
     with os.scandir(directory) as there:
         entries = list(there)
+    resolved = resolve_files(directory, [entry.name for entry in entries if not entry.is_dir()])
     for entry in entries:
-        file = parse_segment_file(entry.name)
-        if file is not None and entry.is_dir():
+        if entry.is_dir() and parse_segment_file(entry.name) is not None:
             log.warning("a folder has the name of a segment's file", extra={"folder": entry.path})
             disk.replace(Path(entry.path), directory / f"{entry.name}{_NO_FILE}")
-        elif file is not None:
-            marked[file.mark].append(file)
         elif entry.name.endswith(TMP) and not entry.is_dir():
             disk.unlink(directory / entry.name)
-    files = PartitionFiles()
-    for file in marked[Mark.NONE]:
-        files.of[file.suffix].add(file.offset)
-    settle_swaps(directory, disk, files.of, marked[Mark.CLEANED], marked[Mark.SWAP])
-    _finish_deletes(directory, disk, files, marked[Mark.DELETED])
-    without = (files.of[Suffix.INDEX] & files.of[Suffix.TIME_INDEX]) - files.logs
-    files.vanished = {base for base in without if _is_used(directory, base)}
-    return files
-
-
-def _finish_deletes(directory: Path, disk: Disk, files: PartitionFiles, deleted: list[SegmentFile]) -> None:
-    """Files marked as deleted go, but a segment whose removal would leave a hole comes back.
-
-    Removal goes from the oldest segment on; after a power cut a later one may be marked and an older one not: readers
-    would pass over what is missing in silence. Compaction leaves marks without a hole: what is there of a lower base
-    was written by it, and so that base has a mark, too.
-    """
-    gone = {file.offset for file in deleted if file.suffix is Suffix.LOG}
-    back: set[int] = set()
-    for offset in sorted(gone - files.logs):
-        if _leaves_hole(directory, files.logs | back, gone - back, offset):
-            back.add(offset)
-    for offset in gone - files.logs - back:
-        _remove_indexes(directory, disk, files, offset)  # first: without the marked log they would tell of a loss
-    for file in deleted:
-        marked = directory / segment_file(file.offset, file.suffix, Mark.DELETED)
-        if file.offset in back:
-            disk.replace(marked, directory / segment_file(file.offset, file.suffix))
-            files.of[file.suffix].add(file.offset)
-        else:
-            disk.unlink(marked)
-
-
-def _leaves_hole(directory: Path, bases: set[int], gone: set[int], offset: int) -> bool:
-    """Whether there are older and newer segments, and the next older one ends at or before *offset*."""
-    below = max((base for base in bases if base < offset), default=None)
-    if below is None or below in gone or offset > max(bases):
-        return False
-    names = [directory / segment_file(below, Suffix.LOG, mark) for mark in (Mark.NONE, Mark.DELETED)]
-    try:
-        return end_of(next(name for name in names if name.exists()), below) <= offset
-    except CorruptFile:
-        return False  # recovery will see to it
+    return PartitionFiles(apply_repairs(resolved, disk), set(resolved.vanished))
 
 
 def drop_orphans(directory: Path, disk: Disk, files: PartitionFiles) -> None:
@@ -100,8 +55,3 @@ def _remove_indexes(directory: Path, disk: Disk, files: PartitionFiles, base: in
         if base in files.of[suffix]:
             disk.unlink(directory / segment_file(base, suffix))
             files.of[suffix].discard(base)
-
-
-def _is_used(directory: Path, base: int) -> bool:
-    """Whether its indexes name batches: those of a segment without any are empty, or room only."""
-    return any((directory / segment_file(base, Suffix.TIME_INDEX)).read_bytes())

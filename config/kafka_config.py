@@ -1,6 +1,6 @@
 """A Kafka broker's server.properties: where its logs lie, who it is, and where it answers."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -9,7 +9,8 @@ from tierd.base.properties import parse_properties
 from tierd.config.places import LOOPBACK, HostPort
 
 _DEFAULT_LOG_DIR: Final = "/tmp/kafka-logs"  # noqa: S108 - Kafka's own default
-_DEFAULT_LISTENER: Final = "PLAINTEXT://:9092"
+_DEFAULT_PORT: Final = "9092"
+_WILDCARD: Final = "0.0.0.0"  # noqa: S104 - describes the broker; nothing is bound here
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -21,6 +22,8 @@ class KafkaConfig:
     """One of its listeners for clients, without TLS and passwords where there is one; None: it is no broker."""
     security_protocol: str
     """Of that listener."""
+    listeners: tuple[HostPort, ...] = ()
+    """Every address that it binds, including controller listeners."""
 
 
 def parse_kafka_config(text: str) -> KafkaConfig:
@@ -32,7 +35,20 @@ def parse_kafka_config(text: str) -> KafkaConfig:
         node_id=_node_id(values),
         bootstrap=None if chosen is None else chosen[1],
         security_protocol="PLAINTEXT" if chosen is None else chosen[0],
+        listeners=tuple(address for _, address in _parse_listeners(_get_bound_listeners(values))),
     )
+
+
+def read_broker_id(log_dirs: Iterable[Path]) -> int | None:
+    """Return the id in the first readable `meta.properties`. A generated broker id is stored only there."""
+    for log_dir in log_dirs:
+        try:
+            node_id = _node_id(parse_properties((log_dir / "meta.properties").read_text("latin-1")))
+        except (OSError, ValueError):
+            continue
+        if node_id is not None:
+            return node_id
+    return None
 
 
 def _list(text: str) -> list[str]:
@@ -52,11 +68,29 @@ def _listeners(values: Mapping[str, str]) -> Iterator[tuple[str, HostPort]]:
     """(security protocol, address) of each that clients may use."""
     protocols = dict(pair.split(":", 1) for pair in _list(values.get("listener.security.protocol.map", "")))
     controllers = _list(values.get("controller.listener.names", ""))
-    urls = values.get("advertised.listeners") or values.get("listeners") or _DEFAULT_LISTENER
+    for name, found in _parse_listeners(_get_advertised_listeners(values)):
+        if name not in controllers:
+            yield protocols.get(name, name).upper(), HostPort(LOOPBACK, found.port) if found.is_wildcard else found
+
+
+def _get_bound_listeners(values: Mapping[str, str]) -> str:
+    """Before Kafka 3.0, `host.name` and `port` apply if `listeners` is not set."""
+    return values.get("listeners") or f"PLAINTEXT://{values.get('host.name', '')}:{values.get('port', _DEFAULT_PORT)}"
+
+
+def _get_advertised_listeners(values: Mapping[str, str]) -> str:
+    if values.get("advertised.listeners"):
+        return values["advertised.listeners"]
+    if values.get("advertised.host.name") or values.get("advertised.port"):
+        host = values.get("advertised.host.name") or values.get("host.name", "")
+        return f"PLAINTEXT://{host}:{values.get('advertised.port') or values.get('port', _DEFAULT_PORT)}"
+    return _get_bound_listeners(values)
+
+
+def _parse_listeners(urls: str) -> Iterator[tuple[str, HostPort]]:
+    """Yield the name and address of each listener. An empty host stands for all interfaces."""
     for url in _list(urls):
         name, slashes, address = url.partition("://")
         if not slashes:
             raise ValueError(f"its listener {url!r} is not NAME://HOST:PORT")
-        if name not in controllers:
-            found = HostPort.parse(address)
-            yield protocols.get(name, name).upper(), HostPort(LOOPBACK, found.port) if found.is_wildcard else found
+        yield name, HostPort.parse(_WILDCARD + address if address.startswith(":") else address)

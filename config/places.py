@@ -2,7 +2,7 @@
 
 import ipaddress
 import os
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Self
 from urllib.parse import unquote, urlsplit
@@ -18,6 +18,8 @@ class HostPort:
 
     host: str
     port: int
+    is_fallback: bool = field(default=False, compare=False, repr=False)
+    """Whether tierd chose it because the default address was not available."""
 
     def __str__(self) -> str:
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"

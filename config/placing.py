@@ -3,8 +3,9 @@
 import os
 from pathlib import Path
 
+from tierd.config.broker_ports import avoid_broker_addresses
 from tierd.config.draft import Draft
-from tierd.config.kafka_config import KafkaConfig, parse_kafka_config
+from tierd.config.kafka_config import KafkaConfig, parse_kafka_config, read_broker_id
 from tierd.config.model import ARCHIVE, WATCH
 from tierd.config.state_files import ARCHIVE_DATA
 
@@ -70,9 +71,11 @@ def _place_watch(draft: Draft) -> None:
     found = _read_kafka_config(draft, path) if isinstance(path, Path) else None
     if isinstance(path, Path) and found is not None:
         _take_kafka_config(draft, path, found)
-    if found is not None or not path:  # else there is one thing to mend
-        _ask_for_the_rest(draft)
     log_dirs = said.get("watch.log.dirs") or []
+    _take_broker_id(draft, log_dirs)
+    if found is not None or not path:  # otherwise the unreadable file is the only problem to report
+        _ask_for_the_rest(draft)
+    avoid_broker_addresses(draft, () if found is None else found.listeners)
     if not said.get("watch.pin.dir") and isinstance(log_dirs, list):
         said["watch.pin.dir"] = [Path(f"{os.path.realpath(one)}.tierd-pins") for one in log_dirs if one]
     if "state" not in said and log_dirs:
@@ -81,10 +84,22 @@ def _place_watch(draft: Draft) -> None:
     _only_read(draft)
 
 
+def _take_broker_id(draft: Draft, log_dirs: object) -> None:
+    if "node.id" not in draft.daemon and isinstance(log_dirs, list):
+        node_id = read_broker_id(path for path in log_dirs if isinstance(path, Path))
+        if node_id is not None:
+            draft.daemon["node.id"] = node_id
+
+
 def _ask_for_the_rest(draft: Draft) -> None:
     options = {"watch.log.dirs": "--data DIR", "node.id": "--node-id N", "watch.bootstrap": "--bootstrap HOST:PORT"}
     for path, option in options.items():
-        if draft.daemon.get(path) in (None, "", []):
+        if draft.daemon.get(path) not in (None, "", []):
+            continue
+        if path == "node.id" and draft.daemon.get("watch.kafka.config"):
+            why = "neither server.properties nor a readable meta.properties has the broker id"
+            draft.wrong(path, None, f"{why}: start Kafka first, or pass {option}")
+        else:
             draft.wrong(path, None, f"say {option}, or --kafka-config FILE with Kafka's server.properties")
 
 

@@ -263,7 +263,8 @@ def _refusal(partition: Partition, want: FetchPartition) -> ErrorCode:
         return ErrorCode.KAFKA_STORAGE_ERROR
     logged = partition.log
     known = want.current_leader_epoch
-    if known is not None and known != logged.leader_epoch:
+    # A log without batches, or with only v0 and v1 messages, has epoch -1. librdkafka then sends epoch 0.
+    if known is not None and known != logged.leader_epoch and known != max(logged.leader_epoch, 0):
         return ErrorCode.FENCED_LEADER_EPOCH if known < logged.leader_epoch else ErrorCode.UNKNOWN_LEADER_EPOCH
     if not logged.log_start <= want.offset <= logged.log_end:
         # As a follower of Kafka's answers (KIP-392): out of range would make the consumer forget where it is.

@@ -13,6 +13,7 @@ from typing import Any, Self
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.spans import Span, covers
 from tierd.remote.heads import Gap
+from tierd.remote.keys import ObjectKind
 from tierd.remote.view import RemotePartition
 from tierd.storage.database import open_database
 from tierd.storage.view import SegmentView
@@ -151,6 +152,13 @@ class Catalog(TopicRows):
             query = f"UPDATE segments SET key_id = ?, manifest_bytes = ? {_OF} AND base = ? AND segment_id = ?"  # noqa: S608
             db.execute(query, (key_id, manifest_bytes, *key))
             _touch_head(db, segment.remote.part)
+
+    def record_etag(self, segment: RemoteSegment, kind: ObjectKind, etag: str) -> None:
+        """Store the new ETag of a `.log` or `.indexes` object whose content has been checked."""
+        column = "log_etag" if kind is ObjectKind.LOG else "indexes_etag"
+        with self._commit() as db:
+            query = f"UPDATE segments SET {column} = ? {_OF} AND base = ? AND segment_id = ?"  # noqa: S608
+            db.execute(query, (etag, *_key(segment.part), segment.base, segment.segment_id.raw))
 
     def started(self, segment: CatalogSegment) -> None:
         """COPY_STARTED, durable before the first byte leaves."""

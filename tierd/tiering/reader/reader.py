@@ -15,6 +15,7 @@ from tierd.remote.keyring import NO_KEYS, KeyRing
 from tierd.remote.limits import Urgency, now_urgent
 from tierd.remote.store import ObjectStore
 from tierd.storage.view import EMPTY_SLICE, AbortedTxn, FileSpan, LogSlice, TimestampOffset
+from tierd.tiering.etags import EtagRecorder
 from tierd.tiering.reader.aborted import TxnSegments, collect
 from tierd.tiering.reader.ahead import MOST_AHEAD, Fetch, SegmentState, Stream, Streams, plan, window_bytes
 from tierd.tiering.reader.cache import CacheFile, DiskCache
@@ -77,7 +78,8 @@ class RemoteReader:
         self._clock = clock
         self._threads = ThreadPoolExecutor(options.threads + 2, "tierd-read", now_urgent, (Urgency.CLIENT,))
         self._cache = DiskCache(directory, options.cache_bytes, options.open_files, self._threads)
-        fetcher = Fetcher(store, self._cache, options.range_bytes, ring, clock)
+        etags = source if isinstance(source, EtagRecorder) else None
+        fetcher = Fetcher(store, self._cache, options.range_bytes, ring, clock, etags)
         self._indexes = RemoteIndexes(
             fetcher,
             self._cache,

@@ -30,7 +30,7 @@ class Documents(Generic[T]):
         now: dict[str, tuple[str | None, T | None]] = {}
         for info in listed:
             before = self._known.get(info.key)
-            same = before is not None and before[0] == info.etag
+            same = before is not None and before[0] == info.etag != ""  # an empty ETag proves nothing
             now[info.key] = before if before is not None and same else self._one(info)
         self._known, self.unreadable = now, tuple(key for key, (etag, _) in now.items() if etag is None)
         return {key: value for key, (_, value) in now.items() if value is not None}

@@ -125,6 +125,8 @@ class PartitionLook:
         log_info, indexes = found.objects[ObjectKind.LOG], found.objects[ObjectKind.INDEXES]
         if row.remote.key_id is not None and row.remote.key_id not in self.bucket.ring.ids:
             return True
+        if row.remote.log_crc is not None and row.remote.indexes_crc is not None:
+            return False  # the reader compares the checksums before it accepts a new ETag
         return (row.remote.log_etag or "", row.remote.indexes_etag or "") != (log_info.etag, indexes.etag)
 
     def _named(self, head: Head, entry: HeadEntry) -> CatalogSegment:

@@ -184,7 +184,7 @@ class Survey:
         firsts = [(claim.epoch, claim.first_append(part)) for claim in claims]
         runs = [RunStart(epoch, first) for epoch, first in firsts if first is not None]
         objects = [(info.key, info.size, info.etag) for found in listed for info in found.objects.values()]
-        made_of = hash((tuple(objects), tuple(runs), self._etag_of(head)))
+        made_of = hash((tuple(objects), tuple(runs), self._etag_of(head) or head))
         before = self._taken.get(part)
         if before is not None and before[0] == made_of and not before[1].for_now:
             return before[1]

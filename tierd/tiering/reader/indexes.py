@@ -1,7 +1,7 @@
 """The index files of remote segments: parts of `.indexes` in memory, behind them on disk, behind those in the bucket.
 
-A small `.indexes` comes whole with one GET; of a large one only the part that is needed. The cache file of a part is
-its CRC-32C (4 bytes, big-endian) and its bytes.
+An `.indexes` object is fetched whole, with one GET, if it is small or if its CRC-32C is needed to check it. Otherwise
+only the required part is fetched. The cache file of a part is its CRC-32C (4 bytes, big-endian) and its bytes.
 """
 
 import asyncio
@@ -159,9 +159,9 @@ class RemoteIndexes:
         except SegmentGone:
             raise
         except CorruptFile as error:
-            if segment.key_id is None or part in (Part.TRANSACTION, Part.PRODUCERS):
+            if part in (Part.TRANSACTION, Part.PRODUCERS):
                 raise
-            log.warning("remote index does not decrypt, done without", extra={"object": error.where})
+            log.warning("ignoring a corrupt remote index", extra={"object": error.where, "reason": error.reason})
             return parse(b"")
         for name, size_bytes in files:
             if self._cache.get(name) is None:
@@ -184,6 +184,8 @@ class RemoteIndexes:
         self, segment: RemoteSegment, part: Part, where: ByteRange, parse: Callable[[bytes], _Loaded]
     ) -> tuple[list[tuple[str, int]], _Loaded]:
         vital = part is Part.TRANSACTION
+        if segment.key_id is None and segment.indexes_crc is not None and part is not Part.PRODUCERS:
+            return self._fetch_whole(segment, where, parse)  # a flipped bit in an entry would make lookups skip records
         if segment.indexes_bytes <= self._whole_bytes and part is not Part.PRODUCERS:
             try:
                 return self._fetch_whole(segment, where, parse)

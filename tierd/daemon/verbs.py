@@ -79,6 +79,7 @@ class Verbs:
     async def _keys(self, request: Request, progress: Progress) -> Answer:
         rows = [
             {"id": one.key_id, "active": one.active, "file": one.file, "segments": one.segments, "bytes": one.bytes}
+            | {"complete": one.complete}
             for one in await self._tiered().verbs.keys()
         ]
         return Answer(rows)

@@ -85,6 +85,8 @@ class KeyUse:
     segments: int
     bytes: int
     """Of their `.log` objects."""
+    complete: bool = True
+    """False if the catalog may lack segments of the bucket: `segments` is then only a lower bound."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -35,6 +35,8 @@ def _watched(settings: Settings) -> Iterator[str]:
     yield f"watch: node {settings.node_id} of the Kafka cluster at {','.join(map(str, watch.bootstrap))}"
     yield f"its logs: {', '.join(map(str, watch.log_dirs))}; nothing is written there; state: {settings.state_dir}"
     yield f"bucket: {settings.remote.url}; topics: {topics}; {kinds} are left out"
+    if settings.listener.address.is_fallback:
+        yield f"listening on {settings.listener.address} because the Kafka broker uses the default address"
 
 
 def adopted(settings: Settings) -> str | None:

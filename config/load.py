@@ -21,7 +21,7 @@ from tierd.config.listeners import Endpoint
 from tierd.config.model import Settings, Where, daemon_settings
 from tierd.config.places import Place, Places, Secret, absolute, absolute_bucket
 from tierd.config.placing import place
-from tierd.config.problem import Problem
+from tierd.config.problem import Problem, without_credentials
 from tierd.config.topic_names import problem as name_problem
 from tierd.config.topic_rules import BY_NAME
 from tierd.config.watch import CLIENT, Properties, is_secret
@@ -117,7 +117,11 @@ def _flat(table: Mapping[str, Any], above: str = "") -> Iterator[tuple[str, obje
 def _daemon_value(draft: Draft, path: str, value: object, base: Path) -> None:
     where = _where(path)
     if where is None:
-        draft.wrong(path, value, _unknown(path, _WHERE))
+        draft.wrong(path, None, _unknown(path, _WHERE))
+    elif path == "remote.url" and without_credentials(str(value)) != str(value):
+        draft.wrong(path, value, _CREDENTIALS_IN_URL)
+    elif path == "remote.s3.endpoint" and isinstance(value, str):
+        draft.daemon[path] = without_credentials(value)  # botocore ignores them, and the endpoint appears in messages
     elif isinstance(where.setting.kind, Properties):
         _property(draft, where.setting.path, path, value)
     elif isinstance(where.setting.kind, Place | Places) or path == "remote.url":
@@ -174,7 +178,7 @@ def _topic_value(draft: Draft, path: str, name: str, value: object, into: dict[s
     rule = BY_NAME.get(name)
     if rule is None:
         quote = "; a topic name with dots needs quotes" if path.startswith("topics.") and _ends_known(name) else ""
-        draft.wrong(path, value, _unknown(name, BY_NAME) + quote)
+        draft.wrong(path, None, _unknown(name, BY_NAME) + quote)
         return
     try:
         into[name] = rule.kind.text(rule.kind.read(value))
@@ -189,8 +193,9 @@ def _ends_known(name: str) -> bool:
 def _read_set(draft: Draft, text: str, base: Path) -> None:
     path, equals, value = text.partition("=")
     path = path.strip()
-    if not equals or not path:
-        draft.wrong(f"--set {text}", None, "write KEY=VALUE")
+    name = re.split(r"[\s:]", path)[0]  # what follows another separator may be a secret
+    if not equals or not path or name != path:
+        draft.wrong(f"--set {name}", None, "write KEY=VALUE")
     elif path in BY_NAME:
         _topic_value(draft, path, path, value, draft.set_overrides)
     elif path.startswith("defaults."):
@@ -206,7 +211,7 @@ def _read_set(draft: Draft, text: str, base: Path) -> None:
     elif where is not None:
         _daemon_value(draft, path, value, base)
     else:
-        draft.wrong(path, value, _unknown(path, {**_WHERE, **BY_NAME}))
+        draft.wrong(path, None, _unknown(path, {**_WHERE, **BY_NAME}))
 
 
 def _is_secret(where: Where, path: str) -> bool:
@@ -218,7 +223,7 @@ def _set_topic(draft: Draft, path: str, value: str) -> None:
     rest = path.removeprefix("topics.")
     name = max((name for name in BY_NAME if rest.endswith(f".{name}")), key=len, default=None)
     if name is None:
-        draft.wrong(path, value, "write topics.TOPIC.SETTING=VALUE")
+        draft.wrong(path, None, "write topics.TOPIC.SETTING=VALUE")
         return
     topic = rest.removesuffix(f".{name}").strip("\"'")
     if _is_name(draft, path, topic):
@@ -292,12 +297,17 @@ def _path_of(attributes: tuple[str, ...]) -> str:
 
 
 def _unknown(name: str, known: Mapping[str, object]) -> str:
+    """The message for an unknown setting. Callers omit its value, which may be a secret under a misspelled name."""
     if name in BY_NAME:
         return 'is a topic setting: put it under [defaults] or [topics."NAME"]'
     close = get_close_matches(name, known, n=1)
     return f"unknown setting; did you mean {close[0]}?" if close else "unknown setting"
 
 
+_CREDENTIALS_IN_URL = (
+    "the URL must not contain credentials; set remote.s3.access.key.id and remote.s3.secret.access.key in tierd.toml,"
+    " or AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY in the environment"
+)
 LISTENER_NAME = re.compile("[A-Z][A-Z0-9_-]*")
 _ENDPOINT = {where.setting for where in daemon_settings(Endpoint)}
 _WHERE: Mapping[str, Where] = {where.setting.path: where for where in daemon_settings()}

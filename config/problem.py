@@ -1,6 +1,10 @@
 """One thing that is wrong with the settings, as it is told."""
 
+import re
 from dataclasses import dataclass
+
+_CREDENTIALS = re.compile(r"^(?!file:)(\s*[A-Za-z][\w+.-]*://)?+(?:[^/:@]*:.*|[^/]*)@", re.DOTALL)
+"""`USER@` or `USER:PASSWORD@` before the host of a URL. An AWS secret key may contain slashes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -16,8 +20,17 @@ class Problem:
 
 
 def quoted(given: object) -> str:
+    """Format a value for a message, with the credentials of a URL redacted."""
     if isinstance(given, bool):
         return str(given).lower()
     if isinstance(given, list | tuple):
         return "[" + ", ".join(map(quoted, given)) + "]"
-    return str(given) if isinstance(given, int | float) else f'"{given}"'
+    return str(given) if isinstance(given, int | float) else f'"{_redacted(str(given))}"'
+
+
+def without_credentials(url: str) -> str:
+    return _CREDENTIALS.sub(r"\1", url)
+
+
+def _redacted(text: str) -> str:
+    return _CREDENTIALS.sub(r"\1(secret)@", text)

@@ -24,7 +24,7 @@ def s3_contradictions(s3: S3) -> Iterator[Problem]:
 
 def _of_proxy(proxy: str) -> Iterator[Problem]:
     url = urlsplit(proxy)
-    if url.password is not None:
+    if url.password is not None or "@" in url.path:  # a slash in the password ends the authority early
         yield Problem("remote.s3.proxy", None, "settings are shown: a proxy with a password belongs into HTTPS_PROXY")
     elif url.scheme not in ("http", "https"):
         yield Problem("remote.s3.proxy", quoted(proxy), "not the URL of a proxy: http://HOST:PORT")

@@ -89,7 +89,7 @@ def test_secrets_of_listeners_are_not_for_command_lines_and_never_shown(tmp_path
             '[listeners.X]\nsecurity.protocol="SASL_PLAINTEXT"\nsasl.enabled.mechanisms="OAUTHBEARER"',
             "listeners.X.sasl.oauthbearer.jwks.location: OAUTHBEARER needs",
         ),
-        ("[listeners.X]\nmax.connections=3", "listeners.X.max.connections = 3: unknown setting"),
+        ("[listeners.X]\nmax.connections=3", "listeners.X.max.connections: unknown setting"),
         ('[listeners.x]\naddress=":1"', "listeners.x.address"),
         ('[listeners.PLAINTEXT]\naddress=":1"', "the first listener is called so"),
         ('[listeners.X]\naddress=":9092"', "another listener has this address"),

@@ -135,12 +135,11 @@ retention.ms = 1
 """
     found = problems(tmp_path, text, sets=("nonsense", "preallocate=maybe", "remote.s3.secret.access.key=x"))
     assert found == [
-        "num.partition = 1: unknown setting; did you mean num.partitions?",
-        'segment.bytes = 5: is a topic setting: put it under [defaults] or [topics."NAME"]',
+        "num.partition: unknown setting; did you mean num.partitions?",
+        'segment.bytes: is a topic setting: put it under [defaults] or [topics."NAME"]',
         "defaults.retention.ms = -7: Value must be at least -1 (duration such as 7d, -1 or more; -1 = none)",
-        "defaults.bogus.key = 1: unknown setting",
-        'topics."a".b.retention.ms = 1: unknown setting; did you mean retention.ms?; '
-        "a topic name with dots needs quotes",
+        "defaults.bogus.key: unknown setting",
+        'topics."a".b.retention.ms: unknown setting; did you mean retention.ms?; a topic name with dots needs quotes',
         "--set nonsense: write KEY=VALUE",
         'preallocate = "maybe": Expected value to be either true or false (true or false)',
         "remote.s3.secret.access.key: a secret on a command line can be read by everyone here: "

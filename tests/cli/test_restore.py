@@ -142,7 +142,10 @@ def test_until_a_time(verb: Verb) -> None:
     """Of what is not cut nothing is said."""
     rows = json.loads(verb("--dry-run", "--json", "--until", "2000-01-01T00:00:00Z").out)["partitions"]
     assert [(row["log_end"], row["source_end"], row["torn"]) for row in rows] == [(0, 240, False), (0, 216, False)]
+    assert "leaves no records in plain-0, txn-0" in verb("--dry-run", "--until", "2000-01-01T00:00:00Z").err
     ended = verb("--until", "4000000000000", "--dry-run")
+    assert "before 2096-10-02 07:06:40 UTC (4000000000000 ms)" in ended.err
+    assert "leaves no records" not in ended.err
     assert ended.out.splitlines()[0] == "plain-0: offsets 0 to 240 (exclusive), 4 segments, 30.3 KiB"
     for text in ("yesterday", "2026-07-01T12:00:00"):
         ended = verb("--until", text)
@@ -160,7 +163,7 @@ def test_to_given_offsets(verb: Verb, tmp_path: Path) -> None:
 
     assert "plain-0 cannot end at 241, the bucket has offsets 0 to 240" in verb("--offsets", told(plain=241)).err
     assert "nobody-0 is not among what is restored" in verb("--offsets", told(nobody=1)).err
-    assert "say one of them" in verb("--offsets", told(plain=1), "--until", "1").err
+    assert "say one of them" in verb("--offsets", told(plain=1), "--until", "1970-01-01T00:00:00.001Z").err
     file.write_text("{}")
     assert verb("--offsets", file).code == 2
     ended = verb("--dry-run", "--offsets", told(plain=100, txn=104))
@@ -179,7 +182,7 @@ def test_a_cut_stays_where_the_first_run_has_found_it(verb: Verb) -> None:
     asked = Asked(url=verb.there.url, until_ms=4_000_000_000_000)
     ends = (End(topic="plain", partition=0, offset=180), End(topic="txn", partition=0, offset=216))
     keep(PosixDisk(), verb.state / RESTORE, Journal(asked=asked, ends=ends))
-    refused = verb("--until", "1")
+    refused = verb("--until", "1970-01-01T00:00:00.001Z")
     assert (refused.code, "until 4000000000000 ms, has begun in" in refused.err) == (4, True)
     ended = verb("--json", "--until", "4000000000000")
     assert ended.code == 0
@@ -209,7 +212,7 @@ def test_for_a_kafka_only_where_one_was_formatted(verb: Verb) -> None:
 
 
 def test_ids_are_kept_of_whole_logs_only(verb: Verb, tmp_path: Path) -> None:
-    ended = verb("--keep-ids", "--until", "1")
+    ended = verb("--keep-ids", "--until", "1970-01-01T00:00:00.001Z")
     assert (ended.code, "plain-0 cannot keep its topic's id" in ended.err) == (4, True)
     assert not verb.to.exists()
     assert verb("--keep-ids", "--until", "4000000000000", "--topic", "plain").code == 0

@@ -2,16 +2,20 @@
 
 import re
 from collections.abc import Iterable, Iterator
-from datetime import datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
+from tierd.base.clock import utc
 from tierd.base.errors import StartRefused, Usage
 from tierd.base.ids import PartitionId
 from tierd.tiering.restore.journal import Asked, End, Journal
 from tierd.tiering.restore.plan import Plan
 from tierd.tiering.restore.walk import Bound
+
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_TIME_FORMATS = "a time with its zone, such as 2026-07-01T12:00:00Z, or epoch milliseconds, such as 1782907200000"
 
 
 def asked_for(
@@ -31,18 +35,44 @@ def asked_for(
 
 
 def moment_ms(text: str) -> int:
-    """Milliseconds since 1970 from such a number, or from ISO 8601 with its zone. Raises Usage."""
-    if re.fullmatch(r"\d{10}", text, re.ASCII):
-        raise Usage(f"--until {text}: as milliseconds that is in 1970; if seconds are meant, say {text}000")
-    if re.fullmatch(r"\d{1,15}", text, re.ASCII):
-        return int(text)
+    """Parse epoch milliseconds, or an ISO 8601 time with a zone, into epoch milliseconds. Raises Usage."""
+    text = text.strip()
+    if re.fullmatch(r"\d+", text, re.ASCII):
+        return _epoch_ms(text)
     try:
         found = datetime.fromisoformat(text)
-    except ValueError:
+        found.astimezone(UTC)
+    except (ValueError, OverflowError):
         found = None
     if found is None or found.tzinfo is None:
-        raise Usage(f"--until {text}: say a time with its zone, as 2026-07-01T12:00:00Z, or milliseconds since 1970")
-    return int(found.timestamp() * 1000)
+        raise Usage(f"--until {text!r}: expected {_TIME_FORMATS}")
+    return (found - _EPOCH) // timedelta(milliseconds=1)
+
+
+def _epoch_ms(digits: str) -> int:
+    """Accept only numbers that are plausible as epoch milliseconds (1973 to 2286) and are not a date."""
+    meant = _compact_date(digits)
+    if meant is not None:
+        advice = f"this looks like a date; write it with its zone, such as {meant:%Y-%m-%dT%H:%M:%S}Z"
+    elif len(digits) in (12, 13) and not digits.startswith("0"):
+        return int(digits)
+    elif len(digits) == 10:
+        advice = f"this looks like epoch seconds; in milliseconds it is {digits}000"
+    elif len(digits) in (16, 19):
+        advice = f"this looks like epoch microseconds or nanoseconds; in milliseconds it is {digits[:13]}"
+    else:
+        advice = f"not a plausible time; expected {_TIME_FORMATS}"
+    raise Usage(f"--until {digits}: {advice}")
+
+
+def _compact_date(digits: str) -> datetime | None:
+    """Parse YYYYMMDD, optionally followed by hh, hhmm or hhmmss."""
+    if len(digits) not in (8, 10, 12, 14) or not digits.startswith(("19", "20")):
+        return None
+    try:
+        return datetime.fromisoformat(f"{digits[:8]}T{digits[8:]:0<6}")
+    except ValueError:
+        return None
 
 
 class _Row(BaseModel):
@@ -110,6 +140,12 @@ def check_ids(plan: Plan, begun: Journal) -> None:
 def cautions(plan: Plan, asked: Asked) -> Iterator[str]:
     """Where the result may be another than whoever *asked* expects, in sentences."""
     yield from (f"{key} does not parse: records that were deleted may be restored" for key in plan.unreadable)
+    if asked.until_ms is not None:
+        yield f"restoring records before {utc(asked.until_ms)} ({asked.until_ms} ms)"
+    emptied = [one for one in plan.partitions if one.is_cut and one.log_end <= one.log_start]
+    if emptied:
+        names = ", ".join(str(one.name) for one in emptied)
+        yield f"warning: the cut leaves no records in {names}"
     uncut = [one for one in plan.partitions if not one.is_cut]
     if asked.until_ms is not None and uncut:
         yield (

@@ -25,8 +25,8 @@ NEXT_STEPS: Mapping[str, str] = MappingProxyType(
         "quota": "nothing, or raise that limit; `tierd config reload` takes it over",
         "hung": "look whether the bucket answers; remote.request.timeout.ms ends a request, which is then sent again",
         "retrying": "see to what the error says; it is tried again by itself, and by `tierd copy` at once",
-        "claim": "see the log for why this run does not have the bucket; only one may write to it. Pending: it goes on "
-        "when the bucket answers. Lost: stop this tierd, another one has the bucket",
+        "claim": "pending: correct the error that is shown; the claim is retried automatically. Lost: stop this tierd, "
+        "another one owns the bucket",
         "untiered": "set remote.storage.enable=true for the topic, in a tierd that has a bucket (--remote)",
         "internal": "nothing: these never go to the bucket, but what groups have committed does, as group files",
         "paused": "see to what stops it: `tierd resume` lets all go on, remote.log.copy.disable=false a topic",
@@ -35,11 +35,13 @@ NEXT_STEPS: Mapping[str, str] = MappingProxyType(
         " has is copied again by itself",
         "dropped": "nothing brings them back (`tierd gaps list` has all of them): more disk keeps what comes",
         "offline": "mend the disk and start tierd again; for one that will not come back: `tierd serve --lost DIR`",
+        "unarchived": "correct the cause that is named; archiving resumes without a restart unless stated otherwise",
         "read-only": "give the partition's directory its partition.metadata back, then start tierd again",
         # a copied segment is still on the disk
         "kept": "nothing, or change the limit that is named; `tierd evict` drops from the disk all that the bucket has",
         "due": "nothing: it goes at the next look, every log.retention.check.interval.ms",
-        "clock": "set the clock right (NTP), then start tierd again",
+        "clock": "correct the clock (NTP); evictions and deletes resume when it agrees with the server's. With a "
+        "file: bucket, restart tierd if the clock was corrected after the start",
         # a segment is still in the bucket
         "within limits": "nothing, or change the limit that is named",
         "delayed": "nothing: released data stays for tierd.delete.delay.ms, in case it was a mistake",

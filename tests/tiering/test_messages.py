@@ -19,6 +19,7 @@ from tierd.config.topic import TopicSettings
 from tierd.ipc.calls import CallFailed, failed, raised
 from tierd.ipc.channel import MAX_FDS, Channel, ChannelClosed, pair
 from tierd.ipc.codec import BadMessage
+from tierd.remote.failures import Failure, Operation
 from tierd.remote.keys import Series
 from tierd.remote.manifest import EpochStart
 from tierd.remote.nodes import NodeReport
@@ -104,6 +105,8 @@ QUESTIONS: list[m.Message] = [
     v.FleetFound(3, (NODE,), {"orders-0": 1}),
     v.GetConditions(3),
     v.ConditionsFound(3, ("note",), (REFUSED,)),
+    v.GetFailures(3),
+    v.FailuresFound(3, (Failure(operation=Operation.HEAD, error="denied", topic="orders", partition=0, attempts=2),)),
     v.GetWhy(3, PART),
     v.WhyFound(3, Why(reason="pinned", detail="x", start=1, stop=2, bytes=3), Why(reason="r", detail="d"), None),
 ]

@@ -42,8 +42,8 @@ def test_once_all_is_copied_the_bucket_says_so_or_it_is_told(tmp_path: Path) -> 
 
         bench.store.before = no_heads
         result = await bench.copy()
-        assert (result.outcome, result.segments) == (Outcome.DONE, len(view.closed))
-        assert "sees some of it later" in result.detail
+        assert (result.outcome, result.segments) == (Outcome.UNAVAILABLE, len(view.closed))
+        assert "S3 503" in result.detail
         bench.store.before = lambda operation, key: None
         assert (await bench.copy()).detail == ""
         head = read_head(bench.store, KEYS, "codec-none", view.id.topic_id, 0)

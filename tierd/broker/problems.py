@@ -30,6 +30,9 @@ class Kind(StrEnum):
     REFUSED = "refused"
     UNCLEANABLE = "uncleanable"
     UNIDENTIFIED = "unidentified"
+    UNARCHIVED = "unarchived"
+    """This kind and the next come from archiving failures (`daemon.failures`)."""
+    FAILING = "failing"
 
 
 @dataclass(frozen=True, slots=True)

@@ -31,7 +31,8 @@ def copy(
     """Copy to the bucket all that may be copied now.
 
     Without --wait it is queued, and the verb ends. Exit code 3 when something stays that may not be copied yet;
-    it is named, with the reason. With --dry-run nothing is rolled or copied: it says what would be.
+    it is named, with the reason. With --wait, the exit code is 0 only if all closed segments and all metadata are in
+    the bucket; failed deletes do not affect it. With --dry-run nothing is rolled or copied: it says what would be.
     """
     if timeout_s is not None and not wait:
         raise click.UsageError("--timeout goes with --wait")

@@ -49,7 +49,7 @@ def status(config: Path | None, data: tuple[Path, ...], state: Path | None, as_j
     except NotRunning:
         if not settings.state_dir.exists() and not any(place.exists() for place in settings.data_dirs):
             raise  # a misspelt place is not an empty one
-        document = offline_status(settings)
+        document = offline_status(settings) | {"failures": None}
     if as_json:
         print_json(document)
     else:

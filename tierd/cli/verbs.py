@@ -8,7 +8,7 @@ from tierd.cli.screen import print_json, size
 
 def report(done: str, reply: Reply, *, as_json: bool) -> None:
     """Result: {outcome, detail, segments, bytes, left: [{topic, partition, reason, detail}],
-    planned: [{topic, partition, start, stop, segments, bytes}]}."""
+    planned: [{topic, partition, start, stop, segments, bytes}], failures: [{where, detail, ...}]}."""
     result = reply.result
     if as_json:
         print_json(result)
@@ -21,3 +21,5 @@ def report(done: str, reply: Reply, *, as_json: bool) -> None:
         click.echo(f"{result['outcome']}: {result['detail']}", err=True)
     for row in result["left"]:
         click.echo(f"left: {row['topic']}-{row['partition']}: {row['reason']}: {row['detail']}", err=True)
+    for row in result.get("failures", ()):
+        click.echo(f"failing: {row['where']}: {row['detail']}", err=True)

@@ -49,10 +49,14 @@ def why(
         if not settings.state_dir.exists() and not any(place.exists() for place in settings.data_dirs):
             raise
         answers = _offline(settings, TopicPartition(topic, number))
+    failures = answers.get("failures")
     if as_json:
-        print_json({"topic": topic, "partition": number, "question": question, "why": answers[question]})
-    else:
-        _show(f"{topic}-{number}", question, answers[question])
+        found = {"question": question, "why": answers[question], "failures": failures}
+        print_json({"topic": topic, "partition": number, **found})
+        return 0
+    _show(f"{topic}-{number}", question, answers[question])
+    for failure in failures or ():
+        click.echo(f"failing: {failure['where']}: {failure['detail']}")
     return 0
 
 

@@ -14,6 +14,8 @@ from tierd.broker.status import local_waiting
 from tierd.broker.transactions.machine import Refused
 from tierd.broker.turns import in_turns
 from tierd.daemon.bucket_verbs import unless
+from tierd.daemon.failures import all_failures
+from tierd.remote.failures import Operation, printable
 from tierd.remote.view import Waiting
 from tierd.tiering import verb_messages as m
 from tierd.tiering.archive.link import ArchiveLink
@@ -111,14 +113,27 @@ class AskingVerbs:
         partition = partitions.get(topic, number)
         known = partitions.topic(topic)
         away = None if known is None else known.offline.get(number)
+        failures = [one for one in (await all_failures(self._broker, self._link))[0] if one.affects(topic, number)]
+        unarchived = next((one for one in failures if one.operation is Operation.ARCHIVE and one.topic), None)
         if away is not None:
             answers: Answers = (Why(reason="offline", detail=away.reason), None, None)
+        elif unarchived is not None and (partition is None or partition.archived):
+            answers = await self._answers_if_known(partition)
+            answers = (Why(reason="unarchived", detail=printable(unarchived.error)), *answers[1:])
         elif partition is None:
             raise Usage(f"there is no partition {topic}-{number}")
         else:
             answers = await self._answers(partition)
         names = ("copy", "local", "remote")
-        return Answer({name: document(why) for name, why in zip(names, answers, strict=True)})
+        documents = {name: document(why) for name, why in zip(names, answers, strict=True)}
+        return Answer({**documents, "failures": [failure.row() for failure in failures]})
+
+    async def _answers_if_known(self, partition: Partition | None) -> Answers:
+        """The tierer may not know a partition that it cannot archive."""
+        try:
+            return (None, None, None) if partition is None else await self._answers(partition)
+        except Usage:
+            return None, None, None
 
     async def _answers(self, partition: Partition) -> Answers:
         waiting = local_waiting(partition, has_tier=self._link is not None)

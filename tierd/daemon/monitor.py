@@ -11,12 +11,14 @@ from tierd.broker.homes import Home
 from tierd.broker.problems import Kind, Problem, problems
 from tierd.broker.status import TIERER_WAIT_S, status
 from tierd.daemon.bucket_verbs import unless
+from tierd.daemon.failures import all_failures, export_failures
+from tierd.remote.failures import Failure, Operation
 from tierd.remote.view import ClaimState
 from tierd.tiering import verb_messages as m
 from tierd.tiering.link import TierLink
 from tierd.tiering.usage import UsageRow
 from tierd.web.health import Health, HealthState
-from tierd.web.metrics import Sample, broker_samples, partition_samples
+from tierd.web.metrics import Sample, broker_samples, duration_samples, partition_samples
 from tierd.wire.api import ApiKey
 
 _NAMED = 5
@@ -51,6 +53,11 @@ class Monitor:
     def _partitions(self) -> int:
         return len(self._broker.partitions) + len(self._broker.partitions.read_only)
 
+    async def refresh(self) -> None:
+        """Update the tierer state that `health` reports."""
+        if self._link is not None:
+            await self._link.heart.refresh()
+
     def health(self) -> Health:
         failing, degraded = self._reasons()
         state = HealthState.FAILING if failing else HealthState.DEGRADED if degraded else HealthState.OK
@@ -82,15 +89,25 @@ class Monitor:
             if self._link.trouble is not None:
                 degraded.append(self._link.trouble)
             degraded += self._link.heart.hindrances
+            degraded += self._link.heart.failures
+            degraded += map(str, export_failures(self._broker))
         degraded += _in_few_words(problems(self._broker.partitions))
         return failing, degraded
 
     async def samples(self) -> Iterable[Sample]:
-        document = await status(self._broker.partitions, self._link)
+        document, (failures, added) = await asyncio.gather(
+            status(self._broker.partitions, self._link), all_failures(self._broker, self._link)
+        )
         rows = document["partitions"]
         assert isinstance(rows, list)
         of_partitions = (sample for row in rows for sample in partition_samples(row))
-        return [*self._process_samples(), *await self._bucket_samples(), *of_partitions]
+        return [
+            *self._process_samples(),
+            *self._problem_samples(added),
+            *self._failure_samples(failures),
+            *await self._bucket_samples(),
+            *of_partitions,
+        ]
 
     async def _bucket_samples(self) -> list[Sample]:
         """What the tierer has asked of the bucket; nothing while it does not answer."""
@@ -121,7 +138,6 @@ class Monitor:
             ),
             *self._session_samples(),
             *self._directory_samples(),
-            *self._problem_samples(),
             *self._tier_samples(),
         ]
 
@@ -137,11 +153,16 @@ class Monitor:
             yield Sample("tierd_directory_offline", int(not home.online), label)
             yield Sample("tierd_disk_free_bytes", None if space is None else space[1], label)
             if (slow := self._broker.parts.slow_disks).on:
-                yield Sample("tierd_disk_pause_milliseconds", slow.pause_of(home), label)
+                yield from duration_samples("tierd_disk_pause", slow.pause_of(home), label)
         yield Sample("tierd_moves", len(list(self._broker.moves)))
 
-    def _problem_samples(self) -> Iterator[Sample]:
-        found = Counter(problem.kind for problem in problems(self._broker.partitions))
+    def _failure_samples(self, failures: Sequence[Failure]) -> Iterator[Sample]:
+        if self._link is not None:
+            counts = Counter(failure.operation for failure in failures)
+            yield from (Sample("tierd_archiving_failures", counts[name], (name.value,)) for name in Operation)
+
+    def _problem_samples(self, added: Sequence[Problem]) -> Iterator[Sample]:
+        found = Counter(problem.kind for problem in (*problems(self._broker.partitions), *added))
         for kind in Kind:
             yield Sample("tierd_problems", found[kind], (str(kind),))
 
@@ -151,8 +172,8 @@ class Monitor:
         return [
             *(Sample("tierd_claim", int(self._link.claim.state is state), (str(state),)) for state in ClaimState),
             Sample("tierd_tierer_up", int(self._link.ready and self._link.heart.silence is None)),
-            Sample("tierd_tierer_silent_milliseconds", self._link.heart.silent_ms),
-            Sample("tierd_bucket_silent_milliseconds", self._link.heart.bucket_silent_ms),
+            *duration_samples("tierd_tierer_silent", self._link.heart.silent_ms),
+            *duration_samples("tierd_bucket_silent", self._link.heart.bucket_silent_ms),
             Sample("tierd_tierer_starts", 1 + self._link.restarts),
             Sample("tierd_copies_paused", int(self._link.heart.paused)),
             Sample("tierd_pinned_bytes", self._link.heart.pinned_bytes),

@@ -145,7 +145,9 @@ class _Run:
         address = self._settings.http.address
         if address is None:
             return None
-        return HttpServer(address.host, address.port, health=monitor.health, samples=monitor.samples)
+        return HttpServer(
+            address.host, address.port, health=monitor.health, samples=monitor.samples, refresh=monitor.refresh
+        )
 
     async def _until_stopped(self, broker: Broker, monitor: Monitor, reloading: Reloading) -> None:
         """Return on a signal; raise what ended housekeeping. systemd hears of us from the loop that does the work."""

@@ -2,18 +2,22 @@
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from tierd.base.errors import RemoteUnavailable, Usage
 from tierd.broker.broker import Broker
 from tierd.broker.status import status
+from tierd.broker.unarchived import unarchived_partitions
 from tierd.daemon.asking_verbs import AskingVerbs, conditions, fleet
 from tierd.daemon.bucket_verbs import EXITS, BucketVerbs, Silent, unless
+from tierd.daemon.failures import all_failures, export_failures
 from tierd.daemon.user_verbs import UserVerbs
+from tierd.remote.failures import printable
 from tierd.storage import ballast
 from tierd.tiering.link import TierLink
-from tierd.tiering.verbs import Outcome, Report, VerbProgress, VerbResult
+from tierd.tiering.verbs import Outcome, Report, VerbProgress, VerbResult, outcome_of, with_failures
 from tierd.web.control import Handler, Progress, Request
 from tierd.web.control import Outcome as Answer
 
@@ -36,7 +40,12 @@ class Verbs:
         return {**own, **asking.handlers(), **users.handlers(), **BucketVerbs(self._tiered).handlers()}
 
     async def _status(self, request: Request, progress: Progress) -> Answer:
-        document = await status(self._broker.partitions, self._link)
+        document, (failures, added) = await asyncio.gather(
+            status(self._broker.partitions, self._link), all_failures(self._broker, self._link)
+        )
+        assert isinstance(document["problems"], list)
+        document["problems"] += [problem.row() for problem in added]
+        document["failures"] = [failure.row() for failure in failures]
         bucket = await conditions(self._link, archive=self._broker.settings.is_archive)
         slowed = self._broker.parts.slow_disks.slowed()
         said = [f"{home.path} has little room: producers are slowed (tierd.disk.slow.bytes)" for home in slowed]
@@ -60,13 +69,30 @@ class Verbs:
             await self._broker.housekeeping.roll()
         await self._broker.housekeeping.catch_up()  # "all" includes what was closed a moment ago
         timeout_ms = request.get("timeout_ms")
-        work = link.verbs.copy(wait=bool(request.get("wait")), timeout_ms=timeout_ms, report=_reporter(progress))
+        wait = bool(request.get("wait"))
+        work = link.verbs.copy(wait=wait, timeout_ms=timeout_ms, report=_reporter(progress))
+        if wait:
+            work = self._complete_copy(work)
         try:
             # The tierer keeps the time itself; one that hangs must not keep the verb.
             async with asyncio.timeout(None if timeout_ms is None else timeout_ms / 1000 + _GRACE_S):
                 return _answer(await _unless(work, lambda: link.heart.silence))
         except TimeoutError:
             return _answer(VerbResult(outcome=Outcome.TIMEOUT, detail="the tierer does not answer"))
+
+    async def _complete_copy(self, copying: Coroutine[Any, Any, VerbResult]) -> VerbResult:
+        """Add what the broker is responsible for: group and access files, and partitions hidden from the tierer."""
+        result = await copying
+        if result.outcome in (Outcome.DONE, Outcome.PINNED):
+            errors = [await export.step() for export in self._broker.parts.exports]
+            error = next(filter(None, (*errors, *export_failures(self._broker))), None)
+            if error is not None:
+                detail = f"consumer group offsets or ACLs are not in the bucket: {printable(str(error))}"
+                outcome = outcome_of(error) if isinstance(error, Exception) else Outcome.FAILED
+                result = replace(result, outcome=outcome, detail=detail)
+            failures, _ = await all_failures(self._broker, self._link)
+            return with_failures(replace(result, failures=()), failures)
+        return with_failures(result, list(unarchived_partitions(self._broker.partitions)))
 
     async def _evict(self, request: Request, progress: Progress) -> Answer:
         link = self._tiered()
@@ -152,4 +178,5 @@ def _answer(result: VerbResult) -> Answer:
         "segments": result.segments,
         "bytes": result.bytes,
     }
-    return Answer({**facts, "left": left, "planned": planned}, EXITS[result.outcome])
+    failures = [failure.row() for failure in result.failures]
+    return Answer({**facts, "left": left, "planned": planned, "failures": failures}, EXITS[result.outcome])

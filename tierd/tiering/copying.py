@@ -5,17 +5,19 @@ import logging
 import random
 import threading
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 
-from tierd.base.errors import CorruptFile, RemoteUnavailable, TierdError
+from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId
 from tierd.remote.errors import ClaimLost
+from tierd.remote.failures import Failure, Operation, is_permanent, printable
 from tierd.remote.view import Waiting
 from tierd.remote.watched import WatchedStore
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.copier import Abandoned
+from tierd.tiering.failure_tracker import is_reportable
 from tierd.tiering.passed import passed_to
 from tierd.tiering.plan import CopyFacts, CopyPlan, plan_copy, plan_mends, rolled, uncopied, why_waiting
 from tierd.tiering.rows import CatalogSegment
@@ -25,6 +27,8 @@ from tierd.tiering.tries import Tries
 log = logging.getLogger(__name__)
 
 _RIPENING_LOOK_S = 10.0
+_DELETION_NOTICE_MS = 5_000
+"""A missing segment file is no error if the broker reports within this time that it deleted the segment."""
 _PASSED_MS = 1000
 """No more often retention is asked to let one partition's next segment go."""
 
@@ -43,6 +47,8 @@ class Attempt:
     error: TierdError | OSError | None = None
     failed: int | None = None
     """Base of the segment whose last try failed."""
+    failed_ms: int = 0
+    """Monotonic time of that failure."""
     timer: asyncio.TimerHandle | None = None
     """Set while a failed copy pauses."""
     passed_ms: int = -_PASSED_MS
@@ -87,6 +93,7 @@ class Copying:
         self._ripening_timer: asyncio.TimerHandle | None = None
         self.totals = Totals()
         self._counting = threading.Lock()
+        state.failures.add_source(self._failing_uploads)
 
     # --- what to do --------------------------------------------------------------------------------------------------
     def wake(self, part: PartitionId) -> None:
@@ -150,7 +157,10 @@ class Copying:
         view, facts = self._state.views[part], self._facts(part)
         lost = self._state.losses.of(part)
         if not lost:
-            return why_waiting(view, facts)
+            waiting = why_waiting(view, facts)
+            if waiting is not None and waiting.reason == "claim" and self._state.claim.detail:
+                return Waiting("claim", f"{waiting.detail}: {self._state.claim.detail}")
+            return waiting
         _, gone = plan_mends(view, facts, self._lost(part))
         first = next((loss for loss in lost if (loss.base, loss.next_base) in gone), lost[0])
         if gone:
@@ -184,9 +194,32 @@ class Copying:
         attempt = self._attempts.get(part)
         return attempt.error if attempt else None
 
+    def needs_operator(self, part: PartitionId) -> bool:
+        """Whether the last attempt failed with a permanent error."""
+        attempt = self._attempts.get(part)
+        if attempt is None or attempt.error is None:
+            return False
+        if isinstance(attempt.error, FileNotFoundError):
+            return self._state.clock.monotonic_ms() - attempt.failed_ms >= _DELETION_NOTICE_MS
+        return is_permanent(attempt.error)
+
     def failures(self, part: PartitionId) -> int:
         attempt = self._attempts.get(part)
         return attempt.failures if attempt else 0
+
+    def _failing_uploads(self) -> Iterator[Failure]:
+        for part, attempt in self._attempts.items():
+            if attempt.error is None or not is_reportable(attempt.error, attempt.failures):
+                continue
+            view = self._state.views.get(part)
+            if view is not None and (self.uncopied(part) or self._state.losses.of(part)):
+                yield Failure(
+                    operation=Operation.UPLOAD,
+                    error=str(attempt.error),
+                    topic=view.name.topic,
+                    partition=part.partition,
+                    attempts=attempt.failures,
+                )
 
     def _facts(self, part: PartitionId) -> CopyFacts:
         row = self._state.catalog.partition(part)
@@ -327,10 +360,10 @@ class Copying:
     def _failed(self, part: PartitionId, attempt: Attempt, segment: SegmentView, error: TierdError | OSError) -> None:
         """Again after a pause: doubled each time; the longest at once when another try is unlikely to help."""
         attempt.failures += 1
-        attempt.error, attempt.failed = error, segment.base
+        attempt.error, attempt.failed, attempt.failed_ms = error, segment.base, self._state.clock.monotonic_ms()
         limit_ms = self._state.options.remote.retry_max_ms
         pause_ms = min(limit_ms, self._state.options.retry_ms * 2 ** min(attempt.failures - 1, 20))
-        if isinstance(error, CorruptFile) or not isinstance(error, RemoteUnavailable):
+        if not isinstance(error, RemoteUnavailable):
             pause_ms = limit_ms
         pause_s = pause_ms / 1000 * random.uniform(0.5, 1)  # noqa: S311 (jitter)
         facts = {"base": segment.base, "failures": attempt.failures, "pause_s": pause_s}
@@ -355,7 +388,7 @@ class Copying:
 
 def _failures(attempt: Attempt) -> str:
     """In words: how many, why the last one, and when it is tried again."""
-    failed = f"try {attempt.failures} failed: {attempt.error}"
+    failed = f"try {attempt.failures} failed: {printable(str(attempt.error))}"
     if attempt.timer is None:
         return failed
     left_s = max(0.0, attempt.timer.when() - asyncio.get_running_loop().time())

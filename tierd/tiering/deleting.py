@@ -2,10 +2,12 @@
 
 import logging
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from itertools import groupby
 
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId
+from tierd.remote.failures import Operation, is_permanent
 from tierd.tiering import ahead, deletion
 from tierd.tiering.publish import Publisher
 from tierd.tiering.rows import CatalogPartition, CatalogSegment
@@ -31,18 +33,38 @@ class Deleting:
         now_ms = state.now_ms()
         parts = {part: self._deletable(part, now_ms) for part in state.catalog.releases()}
         begun = deletion.due(state.catalog, now_ms)
-        if not (begun or any(parts.values()) or self._finished()) or not await self._may_go():
+        pending = {part for part, rows in parts.items() if rows}
+        pending |= {row.remote.part for row in begun} | {row.part for row in self._finished()}
+        state.failures.retain(Operation.DELETE, pending)
+        if not pending or not await self._may_go():
             return
-        try:
-            for part, rows in parts.items():
-                if rows and await self._publisher.heads([part]):  # log start is in the bucket before data goes
-                    await self._delete(part, rows, now_ms)
-            for part, some in groupby(begun, key=lambda row: row.remote.part):  # in the order of partitions
-                await self._delete(part, list(some), now_ms)
-            for partition in self._finished():
-                await self._publisher.drop(partition)
-        except TierdError as error:
-            log.warning("deletes wait: %s", error)
+        steps = [(part, partial(self._delete_released, part, rows, now_ms)) for part, rows in parts.items() if rows]
+        for part, some in groupby(begun, key=lambda row: row.remote.part):  # in the order of partitions
+            steps.append((part, partial(self._delete, part, list(some), now_ms)))
+        if await self._run(steps):
+            await self._run([(row.part, partial(self._publisher.drop, row)) for row in self._finished()])
+
+    async def _run(self, steps: Sequence[tuple[PartitionId, Callable[[], Awaitable[None]]]]) -> bool:
+        """Run each partition's step and record the result. Returns False early if the bucket is unreachable."""
+        failed: set[PartitionId] = set()
+        for part, step in steps:
+            if part in failed:
+                continue
+            try:
+                await step()
+            except TierdError as error:
+                log.warning("deletes wait: %s", error, extra={"partition": self._state.name_of(part)})
+                self._state.partition_failed(Operation.DELETE, error, part)
+                failed.add(part)
+                if not is_permanent(error):
+                    return False
+            else:
+                self._state.failures.succeeded(Operation.DELETE, part)
+        return True
+
+    async def _delete_released(self, part: PartitionId, rows: Sequence[CatalogSegment], now_ms: int) -> None:
+        if await self._publisher.heads([part]):  # log start is in the bucket before data goes
+            await self._delete(part, rows, now_ms)
 
     def _deletable(self, part: PartitionId, now_ms: int) -> list[CatalogSegment]:
         delay_ms = ahead.delay_of(self._state.catalog.partition(part))

@@ -7,12 +7,15 @@ while everything looks well.
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass
 
 from tierd.base.errors import TierdError
 from tierd.tiering.messages import Alive
 
 log = logging.getLogger(__name__)
+
+_REFRESH_TIMEOUT_S = 0.5
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,6 +64,18 @@ class Heartbeat:
     def hindrances(self) -> tuple[str, ...]:
         """See `Alive`."""
         return self._last.hindrances
+
+    @property
+    def failures(self) -> tuple[str, ...]:
+        """See `Alive`."""
+        return self._last.failures
+
+    async def refresh(self) -> None:
+        """Query the tierer between two heartbeats. Keeps the last response unless it replies promptly."""
+        if not self.silent_ms:
+            with suppress(TierdError, TimeoutError):
+                async with asyncio.timeout(_REFRESH_TIMEOUT_S):
+                    self._last = await self._ask()
 
     @property
     def silence(self) -> str | None:

@@ -250,6 +250,8 @@ class Alive:
     """Disk space of what a Kafka broker has deleted and the bucket does not have."""
     refusal: str | None = None
     """What the bucket says, when it is not silent but lets nothing through."""
+    failures: tuple[str, ...] = ()
+    """A summary of the archiving failures, of bounded size."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,11 +8,12 @@ import logging
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
-from tierd.base.errors import CorruptFile
+from tierd.base.errors import CorruptFile, TierdError
 from tierd.remote import crc
 from tierd.remote.access import parse_access
 from tierd.remote.documents import NewerFormat
 from tierd.remote.errors import NotFound
+from tierd.remote.failures import BUCKET_ERRORS
 from tierd.remote.groups import parse_groups
 from tierd.remote.keys import NumberedKey, Series
 from tierd.remote.open import Bucket
@@ -55,6 +56,8 @@ class NumberedFiles:
         self._series = series
         self._now_ms = now_ms
         self._known: list[Written] | None = None
+        self.delete_error: TierdError | None = None
+        """Why the last attempt to delete old files failed; None if it succeeded."""
 
     def keep(self, raw: bytes, epoch: int) -> None:
         """Write the next file of the run with *epoch*, and delete what is too many. The caller has just asked whose
@@ -62,11 +65,21 @@ class NumberedFiles:
         known = self._listed()
         sequence = max((file.sequence for file in known if file.epoch == epoch), default=-1) + 1
         key = self._bucket.keys.numbered(self._series, epoch, sequence)
-        self._bucket.store.put(key, raw, crc32c=crc.crc32c(raw), if_none_match=True)
+        try:
+            self._bucket.store.put(key, raw, crc32c=crc.crc32c(raw), if_none_match=True)
+        except BUCKET_ERRORS:
+            self._known = None  # the write may have taken effect, so list again before reusing this sequence number
+            raise
         known.append(Written(epoch, sequence, self._now_ms()))
         gone = superfluous(known, self._now_ms())
         if len(gone) >= _AT_A_TIME:
-            self._delete(gone)
+            try:
+                self._delete(gone)
+            except BUCKET_ERRORS as error:  # the new file is stored; the next write retries the delete
+                log.warning("cannot delete old files: %s", error, extra={"of": self._series})
+                self.delete_error = error
+            else:
+                self.delete_error = None
 
     def _listed(self) -> list[Written]:
         if self._known is None:

@@ -18,6 +18,7 @@ from tierd.base.ids import PartitionId, Uuid
 from tierd.config.state_files import CACHE
 from tierd.ipc.calls import Calls, Failed, failed
 from tierd.ipc.channel import Channel, ChannelClosed
+from tierd.remote.failures import summarize
 from tierd.remote.keyring import load_ring
 from tierd.remote.open import change_limits
 from tierd.remote.view import Claim, RemotePartition
@@ -285,7 +286,8 @@ class Process:
             return m.Alive(message.call, 0, 0)
         paused = self._tierer is not None and self._tierer.state.paused is not None
         calls = self._equipment.store.calls
-        return m.Alive(message.call, calls.silent_ms, calls.oldest_ms, paused, refusal=calls.refusal)
+        failures = () if self._tierer is None else tuple(summarize(self._tierer.state.failures.current()))
+        return m.Alive(message.call, calls.silent_ms, calls.oldest_ms, paused, refusal=calls.refusal, failures=failures)
 
     async def _stop(self, message: m.Stop) -> m.Message:
         self._stopped = True

@@ -7,9 +7,10 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
-from tierd.base.errors import DiskFull, TierdError
+from tierd.base.errors import DiskFull, RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.remote.errors import ClaimLost
+from tierd.remote.failures import Operation
 from tierd.remote.heads import Gap, Head, StoredHead, update_head
 from tierd.remote.topics import TopicFile, put_topic
 from tierd.storage.setaside import SetAside
@@ -49,6 +50,8 @@ class Publisher:
         """What was set aside last, by the name that it got there."""
         self._accepting: dict[PartitionId, Sequence[Gap]] = {}
         """Gaps on their way into a head."""
+        self.last_error: TierdError | OSError | None = None
+        """Of the most recent write that failed."""
         self.on_gaps: Callable[[PartitionId, Sequence[Gap]], None] = lambda part, gaps: None
         """Told of those that a head has which was just written: also what an earlier run accepted, and was killed."""
 
@@ -60,11 +63,24 @@ class Publisher:
         """As `tick`; True when all that was dirty is written: readers of the bucket see what the catalog has."""
         topics = self._state.catalog.topics(dirty=True)
         heads = [part for part in self._state.catalog.dirty_heads() if self._state.looks_after(part)]
+        if not self._writing.locked():  # a head is not marked dirty while it is being written
+            self._state.failures.retain(Operation.HEAD, set(heads))
+        ours = {one.topic_id for one in topics if self._state.looks_after(PartitionId(one.topic_id, 0))}
+        self._state.failures.retain(Operation.TOPIC_FILE, ours)
         if not topics and not heads:
             return True
         if not await self._state.owned():
             return False
         return all([await self._topics(topics), await self.heads(heads)])
+
+    async def flush(self) -> TierdError | OSError | None:
+        """Write all pending heads and topic files, including any in progress. Returns the error that prevents it."""
+        self.last_error = None
+        async with self._writing:
+            pass  # if the write in progress fails, its head is dirty again
+        if await self.catch_up():
+            return None
+        return self.last_error or RemoteUnavailable(self._state.why_not_owned)
 
     async def last_words(self) -> None:
         """At a stop: what is behind, as far as the bucket takes it at once. The next start would write it, too."""
@@ -102,8 +118,10 @@ class Publisher:
             del self._accepting[part]
 
     async def _head_written(self, part: PartitionId) -> bool:
-        if not await self._step(partial(self._write_head, part), part):
+        on_error = partial(self._state.partition_failed, Operation.HEAD, part=part)
+        if not await self._step(partial(self._write_head, part), part, on_error):
             return False
+        self._state.failures.succeeded(Operation.HEAD, part)
         if self._state.rotten.pop(part, None) is not None:
             log.warning("a head that did not parse is written again", extra={"partition": self._state.name_of(part)})
             self._state.tell(part)
@@ -127,18 +145,21 @@ class Publisher:
 
     async def _topics(self, topics: Sequence[TopicState]) -> bool:
         """True when all of them that are ours to write are written."""
-        behind = False
+        behind, failures = False, self._state.failures
         for topic in topics:
             first = PartitionId(topic.topic_id, 0)
             if not self._state.looks_after(first):
                 continue
-            if not await self._step(partial(self._write_topic, topic), first):
+            on_error = partial(failures.failed, Operation.TOPIC_FILE, key=topic.topic_id, topic=topic.topic)
+            if not await self._step(partial(self._write_topic, topic), first, on_error):
                 behind = True
-            elif topic.deleted_ms is not None:
+                continue
+            failures.succeeded(Operation.TOPIC_FILE, topic.topic_id)
+            if topic.deleted_ms is not None:
                 self._on_tombstone(topic.topic_id)
         return not behind
 
-    async def _step(self, work: Callable[[], None], part: PartitionId) -> bool:
+    async def _step(self, work: Callable[[], None], part: PartitionId, on_error: Callable[[Exception], None]) -> bool:
         """False when it has to be done again; once the claim is lost nothing is tried any more. *part* is what the
         document is about, the first one for a topic file."""
         try:
@@ -151,6 +172,8 @@ class Publisher:
             return False
         except (TierdError, OSError) as error:  # away, or a document of a later format: the others go on
             log.warning("a head or topic file is behind: %s", error)
+            self.last_error = error
+            on_error(error)
             return False
         return True
 

@@ -9,7 +9,9 @@ from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
+from tierd.base.clock import utc
 from tierd.base.ids import ID_CHARS, PartitionId, Uuid
+from tierd.remote.failures import Failure, Operation
 from tierd.remote.store import DeleteOutcome
 from tierd.tiering.catalog import Catalog
 from tierd.tiering.lifecycle import CopyState
@@ -93,6 +95,15 @@ class Refusals:
             found = [self._of(part) for part in map(_part, sorted(self._parts))]
             return [one for one in (*found, self._sweep) if one is not None]
 
+    def failures(self) -> list[Failure]:
+        """The refused deletes as archiving failures."""
+        with self._lock:
+            found = [] if self._sweep is None else [_failure(self._sweep, None, None)]
+            for part in map(_part, sorted(self._parts)):
+                if (refused := self._of(part)) is not None:
+                    found.append(_failure(refused, refused.where.rpartition("-")[0], part.partition))
+            return found
+
     def retry(self) -> None:
         """All refused segments are due at once: somebody has asked for it."""
         with self._lock:
@@ -120,6 +131,12 @@ class Refusals:
     def _keep(self) -> None:
         sweep = None if self._sweep is None else asdict(self._sweep)
         self._catalog.put(_KEPT, json.dumps({"parts": self._parts, "sweep": sweep}))
+
+
+def _failure(refused: RefusedDelete, topic: str | None, partition: int | None) -> Failure:
+    locked = "" if refused.until_ms is None else f"; locked until {utc(refused.until_ms)}"
+    error = f"{refused.objects}: {refused.why}{locked}"
+    return Failure(operation=Operation.REFUSED_DELETE, error=error, topic=topic, partition=partition)
 
 
 def _name(part: PartitionId) -> str:

@@ -15,6 +15,7 @@ from tierd.base.ids import PartitionId
 from tierd.base.spans import covers
 from tierd.config.topic import DAY_MS
 from tierd.remote.errors import ClaimLost
+from tierd.remote.failures import Operation
 from tierd.storage.retention import may_let_go
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering import ahead
@@ -64,11 +65,13 @@ class Retention:
     def trouble(self) -> str | None:
         """Why nothing is evicted or deleted now, in words; None when nothing stands against it."""
         if not self._state.held:
-            return f"the claim is {self._state.claim.state.value}"
+            claim = self._state.claim
+            return f"the claim is {claim.state.value}" + (f": {claim.detail}" if claim.detail else "")
         return self._state.guard.trouble(self._state.bucket.store.now_ms())
 
     async def tick(self) -> None:
         """Every tiered partition once."""
+        self._state.failures.retain(Operation.RETENTION, self._state.views)
         if not await self._may_go():
             return
         for part in list(self._state.views):
@@ -97,6 +100,9 @@ class Retention:
             self._mend_lost(part)
         except TierdError as error:  # the bucket is away, or the broker could not persist; the next tick tries again
             log.warning("retention of %s waits: %s", view.name, error)
+            self._state.partition_failed(Operation.RETENTION, error, part)
+        else:
+            self._state.failures.succeeded(Operation.RETENTION, part)
 
     async def after_copy(self, part: PartitionId) -> None:
         """A copy was committed: local retention may have waited for it alone, or log start has passed it meanwhile."""
@@ -135,7 +141,7 @@ class Retention:
         """Whether a LIST shows whole copies of [start, stop), so that local ones may go. Raises RemoteUnavailable."""
         view = self._state.views.get(part)
         if view is None or not await self._may_go():
-            raise RemoteUnavailable(f"{self._state.name_of(part)}: {self.trouble() or 'the bucket does not answer'}")
+            raise RemoteUnavailable(f"{self._state.name_of(part)}: {self.trouble() or self._state.why_not_owned}")
         rows = self._state.catalog.committed(part, start, stop)
         await self._check(view, rows)
         lost = {loss.segment_id for loss in self._state.losses.of(part)}

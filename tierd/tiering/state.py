@@ -13,12 +13,14 @@ from tierd.base.ids import PartitionId, Uuid
 from tierd.config.state_files import PAUSED
 from tierd.remote import owner
 from tierd.remote.errors import ClaimLost
+from tierd.remote.failures import Operation, printable
 from tierd.remote.heads import Head
 from tierd.remote.open import Bucket
 from tierd.remote.view import Claim, ClaimState, RemotePartition
 from tierd.storage.view import PartitionView
 from tierd.tiering.catalog import Catalog
 from tierd.tiering.clockguard import ClockGuard
+from tierd.tiering.failure_tracker import FailureTracker
 from tierd.tiering.losses import Losses
 from tierd.tiering.options import TiererOptions
 from tierd.tiering.pausing import Pause, read_pause
@@ -34,6 +36,10 @@ COMMIT_WITHIN_MS = 1_000
 """A commit goes without a LIST of its own when one that began so recently showed the bucket as ours."""
 
 UNCLAIMED = Claim(state=ClaimState.PENDING, epoch=0, detail="not opened yet")
+
+
+def pending_detail(url: str, error: BaseException) -> str:
+    return f"cannot claim {url}: {printable(str(error))}"
 
 
 @dataclass(slots=True)
@@ -57,6 +63,9 @@ class TierState:
     """Partitions whose head in the bucket does not parse, and why."""
     owned_ms: int | None = None
     """Monotonic time at which the last LIST began that showed the bucket as ours."""
+    ownership_error: str | None = None
+    """Why the last ownership check failed; None after a successful one."""
+    failures: FailureTracker = field(default_factory=FailureTracker)
     refusals: Refusals = field(init=False)
     paused: Pause | None = field(init=False)
     """Nothing is copied while there is one; `tierd pause` and `resume`."""
@@ -69,6 +78,7 @@ class TierState:
 
     def __post_init__(self) -> None:
         self.refusals = Refusals(self.catalog)
+        self.failures.add_source(self.refusals.failures)
         self.paused = read_pause(self.options.state_dir / PAUSED)
 
     async def blocking(self, work: Callable[[], Result]) -> Result:
@@ -83,7 +93,26 @@ class TierState:
         server_ms = self.bucket.store.now_ms()
         return self.clock.now_ms() if server_ms is None else server_ms
 
+    def partition_failed(self, operation: Operation, error: BaseException, part: PartitionId) -> None:
+        """Record a failed attempt under the key *part*."""
+        view, row = self.views.get(part), self.catalog.partition(part)
+        topic = view.name.topic if view is not None else row.topic if row is not None else str(part.topic_id)
+        self.failures.failed(operation, error, part, topic=topic, partition=part.partition)
+
+    def claim_failed(self, error: BaseException) -> None:
+        """An attempt to claim or enter the bucket failed. A pending claim shows *error* as its detail."""
+        self.failures.failed(Operation.CLAIM, error)
+        if self.claim.state is ClaimState.PENDING and self.run is not None:  # before that, `open` reports it
+            self.set_claim(replace(self.claim, detail=pending_detail(self.bucket.url, error)))
+
+    @property
+    def why_not_owned(self) -> str:
+        """Why `owned` has just returned False."""
+        return self.claim.detail or self.ownership_error or "the bucket does not answer"
+
     def set_claim(self, claim: Claim) -> None:
+        if claim.state is not ClaimState.PENDING:
+            self.failures.succeeded(Operation.CLAIM)
         if claim != self.claim:
             self.claim = claim
             self.local.claim_changed(claim)
@@ -137,11 +166,14 @@ class TierState:
             await self.blocking(lambda: self.require_owned(within_ms))
         except ClaimLost as lost:
             self._lose_all(str(lost))
-        except RemoteUnavailable:
+        except TierdError as error:  # includes a later claim that cannot be read: nothing is written meanwhile
+            if not isinstance(error, RemoteUnavailable):
+                log.error("cannot verify bucket ownership: %s", error)
+            self.ownership_error = printable(str(error))
+            self.failures.failed(Operation.CLAIM, error)
             return False
-        except TierdError as error:  # a later claim that cannot be read: nothing is written while that is so
-            log.error("whose the bucket is cannot be told: %s", error)
-            return False
+        self.ownership_error = None
+        self.failures.succeeded(Operation.CLAIM)
         return self.held
 
     def name_of(self, part: PartitionId) -> str:

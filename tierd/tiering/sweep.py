@@ -11,6 +11,7 @@ from typing import TypeVar
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.errors import ClaimLost
+from tierd.remote.failures import BUCKET_ERRORS, Operation, printable
 from tierd.remote.heads import read_head
 from tierd.remote.keys import HeadKey, ObjectKind, PageKey, SegmentName, SegmentObject
 from tierd.remote.limits import Urgency, urgent
@@ -125,12 +126,16 @@ class Sweep:
                 elif await state.owned():
                     rows += await state.blocking(partial(self._delete, batch))
                 else:
-                    return replace(_result(rows), outcome=Outcome.LOST, detail=state.claim.detail)
+                    raise ClaimLost(state.claim.detail)
             await self._versions(views, rows, old, dry=dry, purge=purge)
         except ClaimLost:
-            return replace(_result(rows), outcome=Outcome.LOST, detail=state.claim.detail)
-        except RemoteUnavailable as error:
-            return replace(_result(rows), outcome=Outcome.UNAVAILABLE, detail=str(error))
+            outcome = Outcome.LOST if state.claim.state is ClaimState.LOST else Outcome.UNAVAILABLE
+            return replace(_result(rows), outcome=outcome, detail=state.why_not_owned)
+        except BUCKET_ERRORS as error:
+            if not dry:
+                state.failures.failed(Operation.SWEEP, error)
+            outcome = Outcome.UNAVAILABLE if isinstance(error, RemoteUnavailable) else Outcome.FAILED
+            return replace(_result(rows), outcome=outcome, detail=printable(str(error)))
         return self._end(_result(rows), rows, old, dry=dry)
 
     async def _versions(
@@ -157,6 +162,7 @@ class Sweep:
         state = self._state
         result = replace(result, versions=old.versions, version_bytes=old.bytes)
         if not dry:
+            state.failures.succeeded(Operation.SWEEP)
             state.refusals.note_sweep(_refusal(rows, state.now_ms()))
             state.catalog.put(_SWEPT_MS, str(state.now_ms()))
             if result.gone or result.unexplained:
@@ -169,8 +175,7 @@ class Sweep:
         state = self._state
         if not await state.owned():
             lost = state.claim.state is ClaimState.LOST
-            detail = state.claim.detail or "the bucket does not answer"
-            return SweepResult(outcome=Outcome.LOST if lost else Outcome.UNAVAILABLE, detail=detail)
+            return SweepResult(outcome=Outcome.LOST if lost else Outcome.UNAVAILABLE, detail=state.why_not_owned)
         trouble = self._trouble()
         return None if trouble is None else SweepResult(outcome=Outcome.FAILED, detail=trouble)
 

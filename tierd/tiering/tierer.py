@@ -5,7 +5,7 @@
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -15,6 +15,7 @@ from tierd.base.errors import CorruptFile, DiskFull, RemoteUnavailable, StartRef
 from tierd.base.ids import PartitionId, Uuid
 from tierd.config.state_files import PAUSED, SET_ASIDE
 from tierd.remote.errors import ObjectArchived, RequestRefused
+from tierd.remote.failures import BUCKET_ERRORS, Failure, Operation
 from tierd.remote.keys import Series
 from tierd.remote.open import Bucket
 from tierd.remote.view import ClaimState, RemoteStatus
@@ -52,6 +53,7 @@ from tierd.tiering.verbs import Verbs
 log = logging.getLogger(__name__)
 
 _THREADS = 8
+_FILE_OPERATIONS = {Series.GROUPS: Operation.GROUP_FILE, Series.ACCESS: Operation.ACCESS_FILE}
 
 
 class Tierer:
@@ -79,11 +81,11 @@ class Tierer:
             catalog=catalog,
             local=local,
             threads=self._threads,
-            guard=ClockGuard(clock, options.clock_limit_ms),
+            guard=ClockGuard(clock, options.clock_limit_ms, server_has_clock=bucket.url.startswith("s3:")),
             losses=Losses(catalog),
             forget=forget,
         )
-        self._jobs = Jobs(lambda: self.state.stopping, fatal)
+        self._jobs = Jobs(lambda: self.state.stopping, fatal, self.state.failures)
         self._disk = disk or PosixDisk()
         set_aside = SetAside(options.state_dir / SET_ASIDE, self._disk)
         self.publisher = Publisher(self.state, set_aside, local.tombstone_written)
@@ -100,6 +102,7 @@ class Tierer:
         self._claiming: Claiming | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         self._pausing = asyncio.Lock()
+        self.state.failures.add_source(self._maintenance_failures)
 
     # --- start -------------------------------------------------------------------------------------------------------
     async def open(self, request: OpenRequest) -> OpenReport:
@@ -277,6 +280,8 @@ class Tierer:
             return
         if isinstance(error := task.exception(), DiskFull):
             log.warning("what follows a change waits for room: %s", error)  # the jobs do it, too
+        elif isinstance(error, BUCKET_ERRORS):
+            log.warning("a background task failed; a scheduled job repeats it: %s", error)
         else:
             task.result()
 
@@ -291,16 +296,25 @@ class Tierer:
     async def publish_head(self, part: PartitionId) -> None:
         """Write the head now. Raises RemoteUnavailable when that cannot be (yet)."""
         if not await self.state.owned() or not await self.publisher.heads([part]):
-            raise RemoteUnavailable(
-                f"the head of {self.state.name_of(part)} could not be written: {self.state.claim.detail or 'try again'}"
-            )
+            why = self.state.claim.detail or self.state.ownership_error or self.publisher.last_error or "try again"
+            raise RemoteUnavailable(f"the head of {self.state.name_of(part)} could not be written: {why}")
 
     async def keep_file(self, series: Series, raw: bytes) -> None:
         """Write the next file of a series. Raises RemoteUnavailable when that cannot be (yet)."""
         if not await self.state.owned():
-            raise RemoteUnavailable(f"tierd/{series}/ could not be written: {self.state.claim.detail or 'try again'}")
+            raise RemoteUnavailable(f"tierd/{series}/ could not be written: {self.state.why_not_owned}")
         epoch = self.state.claim.epoch
-        await self.state.blocking(lambda: self._files[series].keep(raw, epoch))
+        try:
+            await self.state.blocking(lambda: self._files[series].keep(raw, epoch))
+        except BUCKET_ERRORS as error:
+            self.state.failures.failed(_FILE_OPERATIONS[series], error)
+            raise
+        self.state.failures.succeeded(_FILE_OPERATIONS[series])
+
+    def _maintenance_failures(self) -> Iterator[Failure]:
+        for files in self._files.values():
+            if files.delete_error is not None:
+                yield Failure(operation=Operation.DELETE, error=str(files.delete_error))
 
     async def pause(self, pause: Pause | None, *, dry: bool) -> Paused:
         """Hold all copies, those under way too, or go on without *pause*; with *dry* only say what is. Raises DiskFull,

@@ -82,6 +82,9 @@ def _asking(tierer: Callable[[], Tierer], usage: Callable[[], Usage | None]) -> 
         notes = found.notes()
         return m.ConditionsFound(message.call, tuple(notes), tuple(await state.blocking(state.refusals.known)))
 
+    async def failures(message: m.GetFailures) -> m.VerbMessage:
+        return m.FailuresFound(message.call, tuple(tierer().state.failures.current()))
+
     async def used(message: m.GetUsage) -> m.VerbMessage:
         meter = usage()
         if meter is None:
@@ -97,6 +100,7 @@ def _asking(tierer: Callable[[], Tierer], usage: Callable[[], Usage | None]) -> 
 
     return {
         m.GetConditions: conditions,
+        m.GetFailures: failures,
         m.GetOutlook: outlook,
         m.GetWhy: why,
         m.GetUsage: used,

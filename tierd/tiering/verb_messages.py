@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 
 from tierd.base.ids import PartitionId
+from tierd.remote.failures import Failure
 from tierd.remote.keys import Series
 from tierd.remote.nodes import NodeReport
 from tierd.tiering.gaps import GapRow
@@ -171,6 +172,19 @@ class ConditionsFound:
 
 
 @dataclass(frozen=True, slots=True)
+class GetFailures:
+    """Requests all current archiving failures. The reply is FailuresFound."""
+
+    call: int
+
+
+@dataclass(frozen=True, slots=True)
+class FailuresFound:
+    call: int
+    failures: tuple[Failure, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class GetUsage:
     """`tierd cost`: what the bucket was used for in *month* (`2026-12`; None: this one); with *since_start* by this
     tierer. Answered by UsageFound."""
@@ -233,6 +247,8 @@ VerbMessage = (
     | WhyFound
     | GetConditions
     | ConditionsFound
+    | GetFailures
+    | FailuresFound
     | GetUsage
     | UsageFound
     | GetStored

@@ -3,11 +3,12 @@
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId
+from tierd.remote.failures import BUCKET_ERRORS, Failure, Operation, is_permanent, printable
 from tierd.remote.view import Claim, ClaimState, Waiting
 from tierd.remote.watched import WatchedStore
 from tierd.storage.view import PartitionView, SegmentView
@@ -22,10 +23,6 @@ _TRIES = 3
 _ANSWER_S = 10
 """A bucket that says nothing for so long counts as one that does not answer."""
 _STUCK = frozenset({"pinned", "paused", "lost", "uncleaned", "lag"})
-
-_UNSEEN = (
-    "who reads the bucket alone sees some of it later: not every head or topic file could be written (see the log)"
-)
 _SOON = frozenset({"unflushed", "cleaning", "passed"})
 """Reasons that go by themselves, and soon."""
 
@@ -101,6 +98,8 @@ class VerbResult:
     """Of a dry run; `segments` and `bytes` are its sums then."""
     keys: tuple[KeyUse, ...] = ()
     """Of `keys` alone."""
+    failures: tuple[Failure, ...] = ()
+    """Of `copy --wait`: all archiving failures when it ended, including those that do not affect the outcome."""
 
 
 Report = Callable[[VerbProgress], None]
@@ -132,14 +131,14 @@ class Verbs:
                     segments = await self._retention.evictable(view.id)
                 if segments:
                     rows.append(_planned(view, segments))
-        except RemoteUnavailable as error:
-            return VerbResult(outcome=Outcome.UNAVAILABLE, detail=str(error))
+        except BUCKET_ERRORS as error:
+            return VerbResult(outcome=outcome_of(error), detail=printable(str(error)))
         left = self._left()
         if verb == "evict":
             left = [row for row in left if row.waiting.reason == "lost"]
         outcome, detail = _lost_or_done(left)
         if not await self._answers():
-            outcome, detail = Outcome.UNAVAILABLE, self._state.claim.detail or "the bucket does not answer"
+            outcome, detail = Outcome.UNAVAILABLE, self._state.why_not_owned
         return VerbResult(
             outcome=outcome,
             detail=detail,
@@ -174,21 +173,35 @@ class Verbs:
         try:
             async with asyncio.timeout(None if timeout_ms is None else timeout_ms / 1000):
                 outcome, detail = await self._until_copied(before, ends, begun, done, report)
-                if outcome in (Outcome.DONE, Outcome.PINNED):  # shielded: a head on its way is not given up
-                    told = await asyncio.shield(asyncio.ensure_future(self._publisher.catch_up()))
-                    detail = detail or ("" if told else _UNSEEN)
+                if outcome in (Outcome.DONE, Outcome.PINNED):
+                    outcome, detail = await self._publish() or (outcome, detail)
         except TimeoutError:
             outcome, detail = self._not_done(ends, f"not done after {timeout_ms} ms")
         finally:
             self._copying.totals.finished.remove(done.set)
         totals = self._copying.totals
-        return VerbResult(
+        result = VerbResult(
             outcome=outcome,
             detail=detail,
             segments=totals.segments - begun[0],
             bytes=totals.bytes - begun[1],
             left=tuple(self._left()),
         )
+        return with_failures(result, self._state.failures.current())
+
+    async def _publish(self) -> tuple[Outcome, str] | None:
+        """Write pending heads and topic files. Returns the outcome if that fails."""
+        for _ in range(_TRIES):
+            # Shielded: a timeout must not abandon a head that is being written.
+            error = await asyncio.shield(asyncio.ensure_future(self._publisher.flush()))
+            if error is None:
+                return None
+            if (refused := unclaimed(self._state.claim)) is not None:
+                return refused.outcome, refused.detail
+            if is_permanent(error):
+                break
+        assert error is not None
+        return outcome_of(error), f"a partition head or topic file is not in the bucket: {printable(str(error))}"
 
     async def _until_copied(
         self,
@@ -218,7 +231,7 @@ class Verbs:
     def _fails(self, part: PartitionId, before: int) -> bool:
         """Again and again, this time too: the pauses after earlier failures are long, and nobody waits for another."""
         failures = self._copying.failures(part)
-        return failures > before and failures >= _TRIES
+        return failures > before and (failures >= _TRIES or self._copying.needs_operator(part))
 
     def _not_done(self, ends: dict[PartitionId, int], detail: str) -> tuple[Outcome, str]:
         """The time is over: because of the bucket, when nothing that is left to do gets an answer from it."""
@@ -235,7 +248,7 @@ class Verbs:
 
     def _verdict(self, part: PartitionId) -> tuple[Outcome, str]:
         error = self._copying.error(part)
-        return (Outcome.UNAVAILABLE if isinstance(error, RemoteUnavailable) else Outcome.FAILED), str(error)
+        return outcome_of(error), printable(str(error))
 
     def _busy(self, ends: dict[PartitionId, int]) -> list[PartitionId]:
         """Partitions that have something to be copied now, or in a moment, below their *ends*."""
@@ -279,8 +292,8 @@ class Verbs:
                 evicted = await self._retention.evict_now(part)
                 segments, size = segments + evicted.segments, size + evicted.bytes
                 report(VerbProgress(segments, segments, size, size))
-        except RemoteUnavailable as error:
-            return VerbResult(outcome=Outcome.UNAVAILABLE, detail=str(error), segments=segments, bytes=size)
+        except BUCKET_ERRORS as error:
+            return VerbResult(outcome=outcome_of(error), detail=printable(str(error)), segments=segments, bytes=size)
         left = tuple(self._left())
         outcome, detail = _lost_or_done(left)
         return VerbResult(outcome=outcome, detail=detail, segments=segments, bytes=size, left=left)
@@ -293,9 +306,22 @@ class Verbs:
         if trouble is not None:
             return VerbResult(outcome=Outcome.FAILED, detail=trouble)
         if not await self._state.owned():
-            silent = VerbResult(outcome=Outcome.UNAVAILABLE, detail="the bucket does not answer")
+            silent = VerbResult(outcome=Outcome.UNAVAILABLE, detail=self._state.why_not_owned)
             return unclaimed(self._state.claim) or silent
         return None
+
+
+def outcome_of(error: BaseException | None) -> Outcome:
+    return Outcome.UNAVAILABLE if isinstance(error, RemoteUnavailable) else Outcome.FAILED
+
+
+def with_failures(result: VerbResult, failures: Sequence[Failure]) -> VerbResult:
+    """Add *failures* to the result of `copy --wait`, which is not DONE while any partition is unarchived."""
+    result = replace(result, failures=(*result.failures, *failures))
+    unarchived = next((failure for failure in failures if failure.operation is Operation.ARCHIVE), None)
+    if unarchived is None or result.outcome is not Outcome.DONE:
+        return result
+    return replace(result, outcome=Outcome.PINNED, detail=str(unarchived))
 
 
 def unclaimed(claim: Claim) -> VerbResult | None:

@@ -33,7 +33,17 @@ SampleSource = Callable[[], Awaitable[Iterable[Sample]]]
 class HttpServer:
     """Loop thread only. Both sources are asked at each request and must be quick."""
 
-    def __init__(self, host: str, port: int, *, health: HealthSource, samples: SampleSource) -> None:
+    def __init__(
+        self,
+        host: str,
+        port: int,
+        *,
+        health: HealthSource,
+        samples: SampleSource,
+        refresh: Callable[[], Awaitable[None]] | None = None,
+    ) -> None:
+        """*refresh* is awaited before each call of *health*."""
+        self._refresh = refresh
         self._health = health
         self._samples = samples
         self._host = host
@@ -61,6 +71,8 @@ class HttpServer:
             self._runner = None
 
     async def _answer_health(self, _request: web.Request) -> web.Response:
+        if self._refresh is not None:
+            await self._refresh()
         health = self._health()
         body = {"status": health.state.value, "reasons": list(health.reasons), **health.facts}
         return web.json_response(body, status=503 if health.state is HealthState.FAILING else 200)

@@ -28,6 +28,14 @@ class MetricRule:
     labels: tuple[str, ...] = ()
 
 
+def _duration(stem: str, doc: str, labels: tuple[str, ...] = ()) -> tuple[MetricRule, MetricRule]:
+    """A gauge in seconds and its deprecated counterpart in milliseconds. `duration_samples` yields both."""
+    return (
+        MetricRule(f"{stem}_seconds", Kind.GAUGE, doc, labels),
+        MetricRule(f"{stem}_milliseconds", Kind.GAUGE, f"Deprecated: use `{stem}_seconds`.", labels),
+    )
+
+
 _PARTITION = ("topic", "partition")
 _OPERATION = ("topic", "operation")
 
@@ -37,8 +45,8 @@ METRICS: tuple[MetricRule, ...] = (
     MetricRule("tierd_owner_epoch", Kind.GAUGE, "Leader epoch of this run."),
     MetricRule("tierd_claim", Kind.GAUGE, "1 for the state that the claim on the bucket is in.", ("state",)),
     MetricRule("tierd_tierer_up", Kind.GAUGE, "1 while the tierer process runs and answers. Absent without a bucket."),
-    MetricRule("tierd_tierer_silent_milliseconds", Kind.GAUGE, "So long the tierer has left a question unanswered."),
-    MetricRule("tierd_bucket_silent_milliseconds", Kind.GAUGE, "So long no call of the bucket has been answered."),
+    *_duration("tierd_tierer_silent", "How long the tierer has been unresponsive."),
+    *_duration("tierd_bucket_silent", "How long all requests to the bucket have been failing or unanswered."),
     MetricRule("tierd_tierer_starts", Kind.COUNTER, "Starts of the tierer process."),
     MetricRule("tierd_copies_paused", Kind.GAUGE, "1 while `tierd pause` holds all copies."),
     MetricRule(
@@ -84,12 +92,16 @@ METRICS: tuple[MetricRule, ...] = (
     MetricRule("tierd_fetch_session_evictions", Kind.COUNTER, "Sessions that made room for others."),
     MetricRule("tierd_remote_read_failures", Kind.COUNTER, "Reads from the bucket that failed."),
     MetricRule("tierd_disk_free_bytes", Kind.GAUGE, "Free space of a data directory's file system.", ("directory",)),
-    MetricRule(
-        "tierd_disk_pause_milliseconds", Kind.GAUGE, "Pause after each Produce, for lack of room.", ("directory",)
-    ),
+    *_duration("tierd_disk_pause", "Throttle delay after each Produce because disk space is low.", ("directory",)),
     MetricRule("tierd_directory_offline", Kind.GAUGE, "1 for a data directory whose disk has failed.", ("directory",)),
     MetricRule(
         "tierd_problems", Kind.GAUGE, "How many things are wrong, by kind; tierd status says what and where.", ("kind",)
+    ),
+    MetricRule(
+        "tierd_archiving_failures",
+        Kind.GAUGE,
+        "Partitions that are not archived (`archive`) and operations that keep failing; see `tierd status`.",
+        ("operation",),
     ),
     MetricRule("tierd_moves", Kind.GAUGE, "Partitions on their way to another data directory."),
     MetricRule("tierd_partitions", Kind.GAUGE, "Partitions served."),
@@ -104,9 +116,8 @@ METRICS: tuple[MetricRule, ...] = (
     ),
     MetricRule("tierd_local_bytes", Kind.GAUGE, "Bytes of the log on the local disk.", _PARTITION),
     MetricRule("tierd_remote_bytes", Kind.GAUGE, "Bytes of the log in the bucket. Absent: not known.", _PARTITION),
-    MetricRule(
-        "tierd_oldest_uncopied_milliseconds",
-        Kind.GAUGE,
+    *_duration(
+        "tierd_oldest_uncopied",
         "Age of the oldest data that is only on the local disk. Absent: everything is copied, or nothing is to be.",
         _PARTITION,
     ),
@@ -147,6 +158,10 @@ def render(samples: Iterable[Sample]) -> bytes:
     return generate_latest(registry)
 
 
+def duration_samples(stem: str, value_ms: float, labels: tuple[str, ...] = ()) -> tuple[Sample, Sample]:
+    return Sample(f"{stem}_seconds", value_ms / 1000, labels), Sample(f"{stem}_milliseconds", value_ms, labels)
+
+
 def partition_samples(row: Mapping[str, object]) -> Iterator[Sample]:
     """The samples of one row of `tierd status --json`."""
     labels = (str(row["topic"]), str(row["partition"]))
@@ -157,11 +172,13 @@ def partition_samples(row: Mapping[str, object]) -> Iterator[Sample]:
         ("tierd_log_end_offset", "log_end"),
         ("tierd_local_bytes", "local_bytes"),
         ("tierd_remote_bytes", "remote_bytes"),
-        ("tierd_oldest_uncopied_milliseconds", "oldest_uncopied_ms"),
     ):
         value = row.get(column)
         if isinstance(value, int):
             yield Sample(name, value, labels)
+    oldest_ms = row.get("oldest_uncopied_ms")
+    if isinstance(oldest_ms, int):
+        yield from duration_samples("tierd_oldest_uncopied", oldest_ms, labels)
     gaps = row.get("gaps")
     if isinstance(gaps, list):
         yield Sample("tierd_lost_offsets", sum(stop - start for start, stop in gaps), labels)

@@ -16,6 +16,7 @@ from tierd.broker.groups.codec import Commit
 from tierd.broker.groups.coordinator import Coordinator
 from tierd.broker.groups.ports import OffsetsLog
 from tierd.broker.groups.shard import Shard
+from tierd.remote.failures import Failure, Operation
 from tierd.remote.groups import GroupFile, GroupOffset, GroupOffsets, encode_groups
 from tierd.remote.view import Claim, ClaimState
 
@@ -48,29 +49,41 @@ class OffsetsExport:
         self._every_ms = every_ms
         self._written: tuple[int, ...] = ()
         """Where the partitions of the topic ended at the cut that was written last."""
+        self._exporting = asyncio.Lock()
+        self.failure: Failure | None = None
+        """Set while the offsets are too large to be exported."""
 
     async def run(self) -> None:
         while True:
             await asyncio.sleep(self._every_ms / 1000)
             await self.step()
 
-    async def step(self) -> None:
-        """One look. What cannot be read or written now waits for the next."""
+    async def step(self) -> TierdError | None:
+        """Export the offsets if they have changed. Returns the error if that fails; the next call retries."""
         if self._tier.claim.state is not ClaimState.HELD:
-            return
+            return None
         try:
-            if (ends := self._ends()) == self._written:
-                return
-            shards = await self._coordinator.load_all()
-            ends, cut = self._ends(), cut_of(shards)
-            raw = await asyncio.to_thread(encode_groups, self._coordinator.wall_ms(), _groups(cut))
-            if len(raw) > MOST_BYTES:
-                log.error("what groups have committed is too much for a group file", extra={"bytes": len(raw)})
-            else:
-                await self._tier.keep_groups(raw)
-            self._written = ends
+            async with self._exporting:
+                await self._export()
         except TierdError as error:
             log.warning("what groups have committed is not in the bucket yet: %s", error)
+            return error
+        return None
+
+    async def _export(self) -> None:
+        if self._ends() == self._written:
+            return
+        shards = await self._coordinator.load_all()
+        ends, cut = self._ends(), cut_of(shards)
+        raw = await asyncio.to_thread(encode_groups, self._coordinator.wall_ms(), _groups(cut))
+        if len(raw) > MOST_BYTES:
+            log.error("what groups have committed is too much for a group file", extra={"bytes": len(raw)})
+            error = f"they take {len(raw)} bytes and the limit is {MOST_BYTES}; delete unused consumer groups"
+            self.failure = Failure(operation=Operation.GROUP_FILE, error=error)
+        else:
+            await self._tier.keep_groups(raw)
+            self.failure = None
+        self._written = ends
 
     def _ends(self) -> tuple[int, ...]:
         """Others than before when anything was written. Raises TierdError."""

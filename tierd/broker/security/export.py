@@ -5,9 +5,10 @@ import logging
 from typing import Final, Protocol
 
 from tierd.base.clock import Clock
-from tierd.base.errors import TierdError
+from tierd.base.errors import CorruptFile, TierdError
 from tierd.broker.registry import Registry
 from tierd.remote.access import AccessFile, encode_access
+from tierd.remote.failures import Failure, Operation
 from tierd.remote.view import Claim, ClaimState
 
 log = logging.getLogger(__name__)
@@ -39,26 +40,40 @@ class AccessExport:
         self._enforced = enforced
         self._written: int | None = None
         """The registry's changes when the bucket was last known to have all; None: not in this run."""
+        self._exporting = asyncio.Lock()
+        self.failure: Failure | None = None
+        """Set while the bucket's current file cannot be read, which prevents the export."""
 
     async def run(self) -> None:
         while True:
             await asyncio.sleep(self._every_ms / 1000)
             await self.step()
 
-    async def step(self) -> None:
-        """One look. What cannot be read or written now waits for the next."""
-        changes = self._registry.access_changes
-        if changes == self._written or self._tier.claim.state is not ClaimState.HELD:
-            return
+    async def step(self) -> TierdError | None:
+        """Export the rules if they have changed. Returns the error if that fails; the next call retries."""
+        if self._tier.claim.state is not ClaimState.HELD:
+            return None
         try:
-            if await asyncio.to_thread(self._registry.get, OWED):
-                return
-            file = await asyncio.to_thread(self._taken)
-            if self._written is not None or not file.is_empty or await self._tier.newest_access() is not None:
-                await self._tier.keep_access(await asyncio.to_thread(encode_access, file))
-            self._written = changes
+            async with self._exporting:
+                await self._export()
         except TierdError as error:
             log.warning("access rules and quotas are not in the bucket yet: %s", error)
+            if isinstance(error, CorruptFile):
+                self.failure = Failure(operation=Operation.ACCESS_FILE, error=str(error))
+            return error
+        self.failure = None
+        return None
+
+    async def _export(self) -> None:
+        changes = self._registry.access_changes
+        if changes == self._written:
+            return
+        if await asyncio.to_thread(self._registry.get, OWED):
+            return
+        file = await asyncio.to_thread(self._taken)
+        if self._written is not None or not file.is_empty or await self._tier.newest_access() is not None:
+            await self._tier.keep_access(await asyncio.to_thread(encode_access, file))
+        self._written = changes
 
     def _taken(self) -> AccessFile:
         registry = self._registry

@@ -1,0 +1,129 @@
+"""Archiving failures: data that should be in the bucket and is not, and bucket operations that keep failing.
+
+`tierd status`, `tierd why`, /health, the metrics and `tierd copy --wait` all report these values.
+"""
+
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass
+from enum import StrEnum
+
+from tierd.base.errors import CorruptFile, RemoteUnavailable
+from tierd.remote.errors import (
+    AccessRefused,
+    BucketFull,
+    BucketMissing,
+    KeyMissing,
+    NotFound,
+    PreconditionFailed,
+    RequestRefused,
+)
+
+BUCKET_ERRORS = (RemoteUnavailable, RequestRefused, NotFound, PreconditionFailed, CorruptFile)
+"""Everything that a request to the bucket, or parsing its response, can raise."""
+
+_NEEDS_OPERATOR = (AccessRefused, BucketFull, BucketMissing, KeyMissing)
+_MAX_ERROR_CHARS = 1_000
+
+
+class Operation(StrEnum):
+    """What failed. The values appear in JSON and as metric labels."""
+
+    ARCHIVE = "archive"
+    """A partition that should be archived is not, for a reason other than a failing request."""
+    UPLOAD = "upload"
+    DELETE = "delete"
+    REFUSED_DELETE = "refused_delete"
+    """The server declined to delete specific objects, which is normal under Object Lock."""
+    HEAD = "head"
+    TOPIC_FILE = "topic_file"
+    GROUP_FILE = "group_file"
+    ACCESS_FILE = "access_file"
+    NODE_REPORT = "node_report"
+    CLAIM = "claim"
+    RETENTION = "retention"
+    SWEEP = "sweep"
+    MAINTENANCE = "maintenance"
+    """Any other background task."""
+
+
+_SUMMARIES = {
+    Operation.ARCHIVE: "not archived",
+    Operation.UPLOAD: "cannot upload a segment",
+    Operation.DELETE: "cannot delete objects",
+    Operation.REFUSED_DELETE: "delete refused",
+    Operation.HEAD: "cannot write the partition head",
+    Operation.TOPIC_FILE: "cannot write the topic file",
+    Operation.GROUP_FILE: "cannot write consumer group offsets",
+    Operation.ACCESS_FILE: "cannot write ACLs and quotas",
+    Operation.NODE_REPORT: "cannot write the node report",
+    Operation.CLAIM: "cannot establish bucket ownership",
+    Operation.RETENTION: "cannot apply retention",
+    Operation.SWEEP: "cannot sweep orphaned objects",
+    Operation.MAINTENANCE: "a background task failed",
+}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Failure:
+    """One failure. Without a partition it concerns the whole topic, and without a topic the whole bucket."""
+
+    operation: Operation
+    error: str
+    """The server's most recent error, or the reason that the partition is not archived."""
+    topic: str | None = None
+    partition: int | None = None
+    attempts: int | None = None
+    """Consecutive failed attempts; None for a condition that is not the result of an attempt."""
+
+    @property
+    def where(self) -> str:
+        if self.topic is None:
+            return "bucket"
+        return self.topic if self.partition is None else f"{self.topic}-{self.partition}"
+
+    @property
+    def detail(self) -> str:
+        """What failed and why, as one bounded line that is safe for a terminal."""
+        attempts = f" ({self.attempts} attempts)" if self.attempts is not None and self.attempts > 1 else ""
+        return f"{_SUMMARIES[self.operation]}{attempts}: {printable(self.error)}"
+
+    def affects(self, topic: str, partition: int) -> bool:
+        return self.topic in (None, topic) and self.partition in (None, partition)
+
+    def row(self) -> dict[str, object]:
+        """The JSON form."""
+        return {
+            "operation": self.operation.value,
+            "topic": self.topic,
+            "partition": self.partition,
+            "attempts": self.attempts,
+            "error": self.error,
+            "where": self.where,
+            "detail": self.detail,
+        }
+
+    def __str__(self) -> str:
+        return f"{self.where}: {self.detail}"
+
+
+def is_permanent(error: BaseException) -> bool:
+    """Whether an immediate retry is pointless, because the cause needs an operator."""
+    return isinstance(error, _NEEDS_OPERATOR) or not isinstance(error, RemoteUnavailable)
+
+
+def printable(text: str) -> str:
+    """Escape control characters in text from a server and limit its length."""
+    escaped = "".join(char if char.isprintable() else repr(char)[1:-1] for char in text[:_MAX_ERROR_CHARS])
+    return escaped if len(text) <= _MAX_ERROR_CHARS else f"{escaped}..."
+
+
+def summarize(failures: Iterable[Failure], limit: int = 5) -> list[str]:
+    """One line for each of the first *limit* failures of an operation, and one that counts the rest."""
+    counts: Counter[Operation] = Counter()
+    lines = []
+    for failure in failures:
+        counts[failure.operation] += 1
+        if counts[failure.operation] <= limit:
+            lines.append(str(failure))
+    return lines + [f"{count - limit} more: {_SUMMARIES[name]}" for name, count in counts.items() if count > limit]

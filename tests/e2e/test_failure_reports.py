@@ -1,0 +1,61 @@
+"""A daemon shows each archiving failure in `status`, `why`, /health, the metrics and the result of `copy --wait`."""
+
+import json
+import shutil
+
+import pytest
+from confluent_kafka import Consumer, TopicPartition
+
+from kit import tiers, traffic
+from kit.cli import tierd
+from kit.daemon import running
+from kit.golden import golden
+
+pytestmark = pytest.mark.e2e
+
+HTTP = ("--set", "http.address=127.0.0.1:0")
+
+
+def assert_reported(capsys, daemon, partition, operation, text):
+    copied = tierd(capsys, "copy", "--wait", "--roll", *daemon.place)
+    assert copied.code != 0
+    assert text in copied.err
+    assert text in tierd(capsys, "status", *daemon.place).out
+    assert operation in [row["operation"] for row in daemon.status()["failures"]]
+    assert text in tierd(capsys, "why", partition, *daemon.place).out
+    health = json.loads(tiers.http(daemon, "/health"))
+    assert health["status"] == "degraded"
+    assert any(text in reason for reason in health["reasons"])
+    assert f'tierd_archiving_failures{{operation="{operation}"}} 1.0' in tiers.http(daemon, "/metrics")
+    return copied.code
+
+
+def commit_offset(daemon):
+    consumer = Consumer({"bootstrap.servers": daemon.address, "group.id": "readers"})
+    consumer.commit(offsets=[TopicPartition("orders", 0, 1)], asynchronous=False)
+    consumer.close()
+
+
+def test_failing_writes_are_reported_until_they_succeed(tmp_path, capsys):
+    bucket = tmp_path / "bucket"
+    with running(tmp_path / "data", f"file:{bucket}", *HTTP) as daemon:
+        for folder, operation in (("topics", "topic_file"), ("groups", "group_file")):
+            obstacle = bucket / "tierd" / folder
+            obstacle.write_text("a file where the bucket needs a directory")
+            traffic.produce_confluent(daemon.address, "orders", traffic.stream("orders", 0, 10, 100))
+            if folder == "groups":
+                commit_offset(daemon)
+            tierd(capsys, "copy", "--wait", *daemon.place)
+            assert_reported(capsys, daemon, "orders-0", operation, f"tierd/{folder}/")
+            obstacle.unlink()
+            assert tierd(capsys, "copy", "--wait", *daemon.place).code == 0
+            assert daemon.status()["failures"] == []
+            assert json.loads(tiers.http(daemon, "/health"))["status"] == "ok"
+
+
+def test_partition_without_topic_id_is_reported(tmp_path, capsys):
+    partition = tmp_path / "data" / "codec-none-0"
+    shutil.copytree(golden("kafka") / "clean" / "codec-none-0", partition)
+    (partition / "partition.metadata").unlink()
+    with running(tmp_path / "data", f"file:{tmp_path / 'bucket'}", *HTTP) as daemon:
+        assert assert_reported(capsys, daemon, "codec-none-0", "archive", "codec-none-0") == 3

@@ -1,0 +1,49 @@
+"""Combines the archiving failures that the broker knows with those of the tierer. Event loop thread only."""
+
+import asyncio
+from collections.abc import Iterable
+
+from tierd.base.errors import TierdError
+from tierd.broker.broker import Broker
+from tierd.broker.problems import Kind, Problem
+from tierd.broker.status import TIERER_WAIT_S
+from tierd.broker.unarchived import unarchived_partitions
+from tierd.remote.failures import Failure, Operation
+from tierd.tiering import verb_messages as m
+from tierd.tiering.link import TierLink
+
+
+async def all_failures(broker: Broker, link: TierLink | None) -> tuple[list[Failure], list[Problem]]:
+    """All failures, and the problems that they add to those of `broker.problems`."""
+    if link is None:
+        return [], []
+    remote = [*export_failures(broker), *await _tierer_failures(link)]
+    return [*unarchived_partitions(broker.partitions), *remote], _problems(remote)
+
+
+def export_failures(broker: Broker) -> list[Failure]:
+    """Group and access files that the broker could not produce. The tierer records failed writes."""
+    return [export.failure for export in broker.parts.exports if export.failure is not None]
+
+
+async def _tierer_failures(link: TierLink) -> tuple[Failure, ...]:
+    """Empty while the tierer is unresponsive, which `TierLink.trouble` reports."""
+    if link.heart.silence is not None:
+        return ()
+    try:
+        async with asyncio.timeout(TIERER_WAIT_S):
+            found: m.FailuresFound = await link.call(m.GetFailures)
+    except (TierdError, TimeoutError):
+        return ()
+    return found.failures
+
+
+def _problems(failures: Iterable[Failure]) -> list[Problem]:
+    """Refused deletes are left out: the status document has its own list of them."""
+    return [
+        Problem(
+            Kind.UNARCHIVED if failure.operation is Operation.ARCHIVE else Kind.FAILING, failure.where, failure.detail
+        )
+        for failure in failures
+        if failure.operation is not Operation.REFUSED_DELETE
+    ]

@@ -23,7 +23,7 @@ def test_librdkafka_reaches_the_end_of_an_empty_partition(tmp_path):
         )
         try:
             consumer.assign([confluent_kafka.TopicPartition("t", 0, confluent_kafka.OFFSET_BEGINNING)])
-            (event,) = until("end of partition", lambda: consumer.consume(1, 0.1))
+            event = until("end of partition", lambda: consumer.poll(0.1), timeout_s=30)
             assert (event.error().code(), event.offset()) == (confluent_kafka.KafkaError._PARTITION_EOF, 0)
             assert consumer.get_watermark_offsets(confluent_kafka.TopicPartition("t", 0), cached=True) == (0, 0)
         finally:

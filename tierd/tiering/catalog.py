@@ -255,6 +255,12 @@ class Catalog(TopicRows):
             query = f"UPDATE partitions SET log_start = ?, head_dirty = 1 {_OF} AND coalesce(log_start, -1) < ?"  # noqa: S608
             return db.execute(query, (log_start, *_key(part), log_start)).rowcount > 0
 
+    def lower_log_start(self, part: PartitionId, log_start: int) -> None:
+        """Move log start down. Only an import does this, when its source has older records than the archive."""
+        with self._commit() as db:
+            query = f"UPDATE partitions SET log_start = ?, head_dirty = 1 {_OF} AND log_start > ?"  # noqa: S608
+            db.execute(query, (log_start, *_key(part), log_start))
+
     def set_copied_to(self, part: PartitionId, copied_to: int) -> None:
         """Raise the copied end to what the bucket's head says, though no segment is left to show it."""
         with self._commit() as db:

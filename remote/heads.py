@@ -19,6 +19,8 @@ from tierd.remote.pages import HeadEntry, Page, by_page, fold, parse_page
 from tierd.remote.store import ObjectStore
 
 _TRIES = 5
+ALL_OFFSETS = 2**63 - 1
+"""The value of `Head.compacted_below` while a topic is compacted."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -53,6 +55,10 @@ class Head:
     begun_at: int | None = None
     """Beside a Kafka cluster: log start before retention has moved it. Some replica may have earlier offsets."""
     gaps: tuple[Gap, ...] = ()
+    lost: tuple[tuple[int, int], ...] = ()
+    """Offsets [start, stop) that the local log had lost before they were copied. A segment may still span them."""
+    compacted_below: int | None = None
+    """Compaction may have removed records below this offset, and none at or above it. None: unknown."""
     pages: tuple[Page, ...] = field(default=(), compare=False)
     """Where the older entries lie in the bucket; `update_head` decides that."""
     entries: tuple[HeadEntry, ...] = ()

@@ -3,6 +3,7 @@
 from typing import TYPE_CHECKING
 
 from tierd.base.ids import PartitionId
+from tierd.base.spans import uncovered
 from tierd.storage.segment import Segment
 from tierd.storage.segments import Segments
 from tierd.storage.view import PartitionView, SegmentView
@@ -49,4 +50,5 @@ def partition_view(log: "Log", segments: Segments, pinned_by: str | None) -> Par
         pinned_by=pinned_by,
         cleaned_to=log.compaction.cleaned_to,
         cleaning=log.compaction.running,
+        lost=tuple(lost for gap in log.gaps for lost in uncovered(log.found_gaps, *gap)),
     )

@@ -57,6 +57,8 @@ class PartitionView:
     """Compaction has cleaned all below this offset; None before the first time."""
     cleaning: bool = False
     """Compaction is about to replace closed segments: none may be copied until this is False again."""
+    lost: tuple[tuple[int, int], ...] = ()
+    """Offsets [start, stop) that the log is known to have lost and that the bucket did not have either."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -83,6 +83,8 @@ class FollowedPartition:
     hold beyond may be of a history that nobody has any more."""
     last_stable: int
     leader_epoch: int
+    directory_identity: str | None = None
+    """Set if tierd assigned the topic id. Kafka's directory is then recognized by this, not by `partition.metadata`."""
 
 
 class FileSpan(NamedTuple):

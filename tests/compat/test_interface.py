@@ -1,0 +1,73 @@
+"""Every command, flag, setting, metric, JSON key and public Python name of a release still exists."""
+
+import importlib
+
+import pytest
+
+from compat import interface
+from compat.installation import observe_own, observe_watch, unpack
+
+
+def test_commands_flags_settings_and_metrics_still_exist(expected):
+    current = {*interface.commands(), *interface.settings(), *interface.metrics()}
+    assert set(expected["interface"]["items"]) - current == set()
+
+
+def test_public_python_names_still_accept_the_same_calls(expected):
+    broken = []
+    for path, members in expected["interface"]["python"].items():
+        module, name = path.split(":")
+        if not hasattr(importlib.import_module(module), name):
+            broken.append(f"{path} is gone")
+            continue
+        current = interface.describe(getattr(importlib.import_module(module), name))
+        for member, old in members.items():
+            if member not in current or not is_compatible(old, current[member]):
+                broken.append(f"{path}.{member}: was {old}, is {current.get(member, 'gone')}")
+    assert broken == []
+
+
+def is_compatible(old, new):
+    """Compare two results of `interface.describe` for one member."""
+    if not isinstance(old, list):
+        return old is None or old == new
+    if not isinstance(new, list):
+        return False
+    (old_positional, old_required, old_names), (positional, required, names) = _split(old), _split(new)
+    return positional[: len(old_positional)] == old_positional and required <= old_required and names >= old_names
+
+
+def _split(arguments):
+    positional = arguments[: arguments.index("*")] if "*" in arguments else arguments
+    named = [one for one in arguments if one != "*"]
+    required = {one for one in named if not one.endswith("=")}
+    return [one.rstrip("=") for one in positional], required, {one.rstrip("=") for one in named}
+
+
+@pytest.mark.parametrize(
+    ("new", "compatible"),
+    [
+        (["a", "b=", "*", "c="], True),
+        (["a=", "b=", "d=", "c=", "*", "e="], True),
+        (["b=", "a=", "*", "c="], False),
+        (["a", "b", "*", "c="], False),
+        (["a", "b=", "*", "c=", "d"], False),
+        (["a", "b="], False),
+        (["a", "*", "b=", "c="], False),
+        (None, False),
+    ],
+)
+def test_signature_comparison(new, compatible):
+    assert is_compatible(["a", "b=", "*", "c="], new) is compatible
+
+
+@pytest.mark.e2e
+@pytest.mark.parametrize(("mode", "observe"), [("own", observe_own), ("watch", observe_watch)], ids=["own", "watch"])
+def test_exit_codes_json_keys_and_metric_series_are_kept(release, expected, mode, observe, tmp_path, capsys):
+    current = observe(unpack(release, mode, tmp_path, capsys))
+    differences = {
+        command: (current[command]["exit"], sorted(missing))
+        for command, old in expected[mode]["output"].items()
+        if (missing := set(old["keys"]) - set(current[command]["keys"])) or old["exit"] != current[command]["exit"]
+    }
+    assert differences == {}

@@ -1,0 +1,102 @@
+"""Data directories, state directories, pins and buckets written by a release open complete."""
+
+import shutil
+
+import pytest
+from confluent_kafka import admin
+
+from compat.installation import GROUP, LOGIN, read_records, unpack
+from kit import kafka, transactions
+from kit.daemon import running
+from kit.tiers import until
+
+pytestmark = pytest.mark.e2e
+
+
+def assert_user_and_acl(installation):
+    """The user logs in with the old password, and sees only the topic that the ACL allows."""
+    client = admin.AdminClient({"bootstrap.servers": installation.sasl_address, **LOGIN})
+    assert list(client.list_topics(timeout=30).topics) == ["plain"]
+
+
+def assert_accepted_gap(installation):
+    (gap,) = installation.json("gaps", "list")
+    assert (gap["topic"], gap["start"], gap["stop"], gap["accepted"], gap["who"]) == ("gap", 10, 20, True, "test")
+
+
+def test_own_mode_upgrade_keeps_everything_and_continues(release, expected, tmp_path, capsys):
+    installation, records = unpack(release, "own", tmp_path, capsys), expected["own"]["records"]
+    objects = installation.segment_objects()
+    with installation.serve("log.retention.check.interval.ms=100ms") as daemon:
+        assert read_records(daemon.address, records) == records
+        assert transactions.committed_offset(daemon.address, "plain", GROUP) == 25
+        assert_user_and_acl(installation)
+        assert_accepted_gap(installation)
+        topic = admin.ConfigResource("topic", "plain")
+        client = admin.AdminClient({"bootstrap.servers": daemon.address})
+        assert client.describe_configs([topic])[topic].result(30)["max.message.bytes"].value == "2000000"
+
+        transactions.write(transactions.producer(daemon.address, "writer"), "plain", [b"new"], commit=True)
+        for command in (("copy", "--wait", "--roll"), ("evict",), ("sweep",)):
+            installation.json(*command)
+        continued = records | {"plain": [*records["plain"], [len(records["plain"]), "new"]]}
+        assert read_records(daemon.address, records) == continued
+    assert installation.json("verify", "--deep")["verdict"] == "OK"
+    assert len(objects) > 30
+    assert objects.items() <= installation.segment_objects().items()
+    assert not list((tmp_path / "state").glob("set-aside/*"))
+
+
+def test_own_mode_bucket_recovers_without_local_state(release, expected, tmp_path, capsys):
+    installation, archived = unpack(release, "own", tmp_path, capsys), expected["own"]["archived"]
+    objects = installation.segment_objects()
+    shutil.rmtree(tmp_path / "data")
+    shutil.rmtree(tmp_path / "state")
+    with running(
+        tmp_path / "data",
+        None,
+        *installation.config,
+        "--recover",
+        "--take-over",
+        "--set=listeners.SASL.address=127.0.0.1:0",
+    ) as daemon:
+        assert read_records(daemon.address, archived) == archived
+        assert transactions.committed_offset(daemon.address, "plain", GROUP) == 25
+        installation.json("sweep")
+    assert objects.items() <= installation.segment_objects().items()
+
+
+@pytest.mark.parametrize("mode", ["own", "watch"])
+def test_bucket_is_served_by_archive_and_restored(release, expected, mode, tmp_path, capsys):
+    installation, archived = unpack(release, mode, tmp_path, capsys), expected[mode]["archived"]
+    with installation.archive() as daemon:
+        until("all topics are listed", lambda: {r["topic"] for r in daemon.status()["partitions"]} >= set(archived))
+        assert read_records(daemon.address, archived) == archived
+    restored = tmp_path / "restored"
+    ended = installation.run("restore", "--remote", installation.url, "--to", restored, *installation.key_options)
+    assert ended.code == 0, ended
+    with running(restored) as daemon:
+        assert read_records(daemon.address, archived) == archived
+
+
+@pytest.mark.kafka
+def test_watch_mode_upgrade_uploads_what_only_the_pins_hold(release, expected, tmp_path, capsys):
+    installation, records = unpack(release, "watch", tmp_path, capsys), expected["watch"]["records"]
+    objects = installation.segment_objects()
+    broker = kafka.Kafka(tmp_path / "kafka")
+    try:
+        broker.start()
+        with installation.watch() as daemon:
+            assert installation.json("resume")["changed"], "the pause survives the upgrade"
+
+            def is_uploaded():
+                rows = daemon.status()["partitions"]
+                return ("plain", expected["watch"]["pinned_to"]) in {(row["topic"], row["copied_to"]) for row in rows}
+
+            until("the pinned segments are uploaded", is_uploaded, timeout_s=120)
+            until("all records are served", lambda: read_records(daemon.address, records) == records, timeout_s=120)
+            assert_accepted_gap(installation)
+            installation.json("sweep")
+    finally:
+        broker.kill()
+    assert objects.items() <= installation.segment_objects().items()

@@ -1,0 +1,37 @@
+"""Installs the lowest declared version of each runtime dependency, and runs the main path tests with them."""
+
+import subprocess
+import sys
+import tempfile
+import tomllib
+import venv
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parent.parent
+TEST_REQUIREMENTS = ("pytest", "pytest-timeout", "kafka-python", "moto[s3]", "flask", "flask-cors")
+
+
+def lowest(requirement: str) -> str:
+    """Turn `name>=1.2,<2` into `name==1.2`."""
+    name, separator, versions = requirement.partition(">=")
+    if not separator:
+        sys.exit(f"pyproject.toml declares no lowest version for {requirement}")
+    return f"{name}=={versions.split(',')[0]}"
+
+
+def main() -> int:
+    declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
+    pinned = [lowest(requirement) for requirement in declared]
+    print(*pinned, flush=True)
+    with tempfile.TemporaryDirectory(prefix="tierd-lowest-") as directory:
+        venv.create(directory)
+        python = f"{directory}/bin/python"
+        install = [sys.executable, "-m", "pip", "--python", python, "install", "-q", "--no-compile"]
+        subprocess.run([*install, *pinned, *TEST_REQUIREMENTS, "-e", str(ROOT)], check=True)  # noqa: S603
+        # Old libraries emit deprecation warnings of their own.
+        tests = [python, "-m", "pytest", "-q", "-o", "filterwarnings=", "tests/e2e/test_main_path.py"]
+        return subprocess.run(tests, cwd=ROOT, check=False).returncode  # noqa: S603
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,61 +1,75 @@
-# The two commands are `make demo` and `make test`; `make check` is what a change must pass before it is committed.
+# CONTRIBUTING.md describes the targets. Each one installs only the dependencies that it needs.
 PYTHON ?= python3
 VENV ?= .venv
 RUN := $(VENV)/bin/python
+# One worker more than two cores, because many tests wait for a disk, a process or a timer.
 WORKERS ?= 3
-READY := $(VENV)/.tierd-ready
+RUNTIME := $(VENV)/.installed
+TEST := $(VENV)/.installed-test
+DEV := $(VENV)/.installed-dev
 
-.PHONY: demo test check full chaos bench peers fuzz docs package clean
+# Packages are installed without bytecode, which is faster. Python then caches the modules that are really imported.
+unexport PYTHONDONTWRITEBYTECODE
 
-demo: $(READY)
+# -X dev enables resource warnings. Its debug allocator is turned off, because it costs a sixth of the run time.
+PYTEST := PYTHONMALLOC=default $(RUN) -X dev -m pytest -q --tx "$(WORKERS)*popen//python=$(RUN) -X dev" \
+	--dist loadfile --no-loadscope-reorder
+
+.PHONY: demo test test-integration check full chaos bench peers fuzz docs package lowest clean
+
+demo: $(RUNTIME)
 	$(RUN) -m tierd demo --mib 256
 
-# One worker more than two cores: most tests wait for a disk, a start or a clock half of their time. Python's own debug allocator,
-# a part of -X dev, would watch over other people's C code for a sixth of the time. A test that fails is tried once more, at most five
-# are, and both tracebacks are shown: real servers on a shared machine fail for reasons of their own, and a fault comes back.
-test: check
-	PYTHONMALLOC=default $(RUN) -X dev -m pytest -q -m "not full and not chaos" --tx "$(WORKERS)*popen//python=$(RUN) -X dev" \
-		--dist loadfile --no-loadscope-reorder --reruns 1 --max-suite-reruns 5 --rerun-show-tracebacks
+test: $(TEST)
+	$(PYTEST) -m "not integration and not full and not chaos"
 
-check: $(READY)
+# Real servers on a shared machine can fail for reasons of their own. A failed test runs once more, five tests at most,
+# and both tracebacks are shown.
+test-integration: $(DEV)
+	$(PYTEST) -m "integration and not full and not chaos" --reruns 1 --max-suite-reruns 5 --rerun-show-tracebacks
+
+check: $(DEV)
 	$(VENV)/bin/ruff check .
 	$(VENV)/bin/ruff format --check .
 	$(VENV)/bin/mypy
 	$(VENV)/bin/lint-imports
 	$(RUN) docs/generate.py --check
 
-full: $(READY)
+full: $(DEV)
 	$(RUN) -m pytest -q -m full --timeout 3600
 
-chaos: $(READY)
+chaos: $(DEV)
 	$(RUN) -m pytest -q -m chaos --timeout 0 -n $(WORKERS) --dist worksteal
 
-bench: $(READY)
+bench: $(DEV)
 	$(RUN) -m bench
 	$(RUN) -m bench.scale
 	$(RUN) -m bench.beside
 
-# ten million hostile requests into the parser, a million over sockets, from other dice than those of `make test`
-fuzz: $(READY)
-	$(RUN) -m pytest -q -m full --timeout 7200 tests/wire/test_mutations.py tests/broker/test_fuzz.py
+fuzz: $(TEST)
+	$(RUN) -m pytest -q -m full --timeout 7200 tests/wire/test_mutations.py tests/broker/test_fuzz.py \
+		tests/storage/formats/test_legacy_fuzz.py
 
-# other clients' own test suites; their sources are looked for in the folder CHECKOUTS
-peers: $(READY)
+peers: $(DEV)
 	PYTHONPATH=tests $(RUN) -m peers $(if $(CHECKOUTS),--checkouts $(CHECKOUTS)) $(SUITES)
 
-docs: $(READY)
+docs: $(RUNTIME)
 	$(RUN) docs/generate.py
 
-# sdist, the wheel out of it, and that wheel at work in a venv of its own, far from the source
-package: $(READY)
+package: $(DEV)
 	$(RUN) .ci/package.py
 
-$(READY): pyproject.toml
+lowest: $(RUNTIME)
+	$(RUN) .ci/lowest.py
+
+$(RUNTIME): REQUIREMENT := .
+$(TEST): REQUIREMENT := .[test]
+$(DEV): REQUIREMENT := .[dev]
+$(RUNTIME) $(TEST) $(DEV): pyproject.toml
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "tierd needs Python 3.11 or newer: make PYTHON=...")'
 	test -x $(RUN) || $(PYTHON) -m venv $(VENV)
-	@echo "installing tierd and what it needs into $(VENV): a few minutes, once"
-	if [ -t 1 ]; then quiet=; else quiet=-q; fi; $(RUN) -m pip install $$quiet -e '.[dev]'
-	touch $(READY)
+	if [ -t 1 ]; then quiet=; else quiet=-q; fi; $(RUN) -m pip install $$quiet --no-compile -e '$(REQUIREMENT)'
+	touch $(RUNTIME) $@
 
 clean:
 	rm -rf $(VENV) build dist *.egg-info

@@ -1,4 +1,4 @@
-"""For all tests: the S3 servers, started once; in CI (CI=true) nothing that needs another program is skipped."""
+"""Shared by all tests: the AWS environment, the split into unit and integration tests, and the S3 servers."""
 
 import os
 import threading
@@ -19,10 +19,20 @@ for _name in [name for name in os.environ if name.startswith("AWS_")]:
     del os.environ[_name]
 os.environ.update(AWS_ENDPOINT_URL="http://127.0.0.1:1", AWS_EC2_METADATA_DISABLED="true")
 NEED_PROGRAMS = {"kafka", "s3", "e2e", "programs"}
+INTEGRATION = {*NEED_PROGRAMS, "extra", "slow"}
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items):
+    for item in items:
+        markers = {mark.name for mark in item.iter_markers()}
+        if markers & INTEGRATION and "main_path" not in markers:
+            item.add_marker("integration")
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """In CI, a test that is skipped because a program is missing fails."""
     report = yield
     if (
         os.environ.get("CI") == "true"

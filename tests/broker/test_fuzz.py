@@ -123,6 +123,7 @@ def fuzz(started: Running, frames: int, seed: int, log: pytest.LogCaptureFixture
     assert not started.problems
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(1200)
 def test_hostile_streams_harm_nobody(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "tierd.broker")

@@ -9,6 +9,8 @@ from kit import cli, tiers
 from kit.bucket import Remotely
 from kit.daemon import running
 
+pytestmark = pytest.mark.e2e
+
 SMALL = ("--set", "segment.bytes=1MiB", "--set", "local.retention.ms=-1")
 
 

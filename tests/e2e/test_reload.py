@@ -15,6 +15,8 @@ from e2e.disks import connect
 from kit.daemon import READY, Daemon
 from kit.tiers import until
 
+pytestmark = pytest.mark.e2e
+
 FIRST = 'remote.upload.bytes.per.second = "10KiB"\n[defaults]\nsegment.bytes = "4MiB"\n'
 
 

@@ -23,6 +23,7 @@ def attack(seeds: list[int], count: int) -> None:
         assert min(tally.decoded, tally.refused) > (tally.decoded + tally.refused) // 20
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_a_million_hostile_requests_decode_or_are_refused() -> None:
     attack([20261130 + number for number in range(PROCESSES)], IN_CI)

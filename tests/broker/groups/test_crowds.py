@@ -2,12 +2,16 @@
 
 import asyncio
 
+import pytest
+
 from tierd.broker.groups.model import GroupLimits
 from tierd.wire.errors import ErrorCode
 
 from .consumer.member import Consumer
 from .crowd import Crowd
 from .rig import Rig, commit, error_of_commit, fetched, run
+
+pytestmark = pytest.mark.slow
 
 MEMBERS = 1_000
 DELAY_MS = 3_000

@@ -5,7 +5,7 @@ from array import array
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from typing import TypeVar
 
 from crc32c import crc32c
@@ -19,7 +19,8 @@ from tierd.remote.keyring import KeyRing
 from tierd.remote.keys import ObjectKind
 from tierd.remote.ranges import ByteRange
 from tierd.remote.store import PIECE_BYTES, ObjectStore
-from tierd.storage.header import CRC_START, HEADER_BYTES, BatchHeader, parse_header
+from tierd.storage.batch_check import BatchCheck
+from tierd.storage.header import HEADER_BYTES, parse_header
 from tierd.tiering.etags import ConditionalReads, EtagRecorder
 from tierd.tiering.reader.bodies import Bodies
 from tierd.tiering.reader.cache import DiskCache
@@ -182,27 +183,29 @@ class Fetcher:
         header = parse_header(head, 0, segment.log_key)
         if start + header.size_bytes > segment.size_bytes or header.last_offset_delta < 0:
             raise CorruptFile(segment.log_key, start, f"a batch of {header.size_bytes} bytes goes beyond the segment")
-        table = BatchTable(
-            array("q", [header.base_offset]), array("q", [header.next_offset]), array("q", [header.size_bytes])
-        )
-        name = _name(segment, start, table)
-        self._cache.write(str(name), self._checked_pieces(segment, start, head, header))
-        return Fetched(name, table)
+        check = BatchCheck(header)
 
-    def _checked_pieces(
-        self, segment: RemoteSegment, start: int, head: memoryview, header: BatchHeader
-    ) -> Iterator[memoryview]:
-        checksum = crc32c(head[CRC_START:])
-        yield head
-        at, stop = start + len(head), start + header.size_bytes
-        while at < stop:
-            piece = ByteRange(at, min(at + self._piece_bytes, stop))
-            data = self._log(segment, piece)
-            checksum = crc32c(data, checksum)
-            yield memoryview(data)
-            at = piece.stop
-        if checksum != header.crc:
-            raise CorruptFile(segment.log_key, start, "the CRC-32C of the batch does not match")
+        def pieces() -> Iterator[memoryview]:
+            check.feed(head)
+            yield head
+            stop = start + header.size_bytes
+            for at in range(start + len(head), stop, self._piece_bytes):
+                data = self._log(segment, ByteRange(at, min(at + self._piece_bytes, stop)))
+                check.feed(data)
+                yield memoryview(data)
+
+        @cache
+        def fetched() -> Fetched:
+            exact = check.finish(segment.base)  # the first offset of a v0 or v1 wrapper is known only now
+            if exact is None:
+                raise CorruptFile(segment.log_key, start, "the CRC of the batch does not match")
+            table = BatchTable(
+                array("q", [exact.base_offset]), array("q", [exact.next_offset]), array("q", [exact.size_bytes])
+            )
+            return Fetched(_name(segment, start, table), table)
+
+        self._cache.write(lambda: str(fetched().name), pieces())
+        return fetched()
 
     def _log(self, segment: RemoteSegment, part: ByteRange) -> bytes | bytearray:
         """Bytes *part* of the segment; of a transformed one only the chunks that hold them are fetched."""

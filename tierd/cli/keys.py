@@ -1,7 +1,9 @@
 """`tierd keys`: makes keys, says which are in use, and moves segments from old ones to the active one."""
 
 import os
+from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 import click
 from cryptography.hazmat.primitives.asymmetric import rsa
@@ -26,7 +28,7 @@ def keys() -> None:
 @place_options
 @json_option
 def list_(config: Path | None, data: tuple[Path, ...], state: Path | None, as_json: bool) -> int:
-    """Say of each key how many segments are encrypted under it. One with none may leave the settings."""
+    """Show how many segments are encrypted under each key. Remove a key only if it is shown as "not needed"."""
     rows = ask(settings_at(config, data, state).control_socket, "keys").result
     if as_json:
         print_json({"keys": rows})
@@ -34,9 +36,13 @@ def list_(config: Path | None, data: tuple[Path, ...], state: Path | None, as_js
     width = max((len(row["id"]) for row in rows), default=0)
     for row in rows:
         use = f"{row['segments']} segments, {size(row['bytes'])}"
-        what = "active" if row["active"] else "needed" if row["segments"] else "not needed"
+        what = "active" if row["active"] else "needed" if row["segments"] else _unused(row)
         click.echo(f"{row['id']:{width}}  {what:10}  {use}  {row['file'] or 'no file'}")
     return 0
+
+
+def _unused(row: Mapping[str, Any]) -> str:
+    return "not needed" if row.get("complete", True) else "unknown"
 
 
 @keys.command("add")

@@ -34,7 +34,10 @@ class Rotation:
         self._running = asyncio.Lock()
 
     def uses(self) -> tuple[KeyUse, ...]:
-        """Every key of the ring, and every other one that a segment still names, by id."""
+        """Every key of the ring, and every other one that a segment still names, by id.
+
+        The counts are complete only while this process owns the bucket. In watch mode other nodes write segments too.
+        """
         files = {path.stem: str(path) for path in self._state.options.remote.encryption.key_files}
         uses, ring = self._state.catalog.key_uses(), self._state.bucket.ring
         return tuple(
@@ -44,6 +47,7 @@ class Rotation:
                 active=key_id == ring.active,
                 segments=uses.get(key_id, (0, 0))[0],
                 bytes=uses.get(key_id, (0, 0))[1],
+                complete=self._state.held and self._state.node is None,
             )
             for key_id in sorted({*ring.ids, *uses})
         )

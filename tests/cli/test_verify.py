@@ -28,7 +28,7 @@ def test_a_url_is_enough(capsys: pytest.CaptureFixture[str], bucket: Path) -> No
     assert ended.code == 0, ended
     *ranges, summary = ended.out.splitlines()
     assert ranges == ["plain-0: OK: offsets 0 to 239"]
-    assert summary.startswith("OK: 1 partitions, 4 of 4 segments looked into, ")
+    assert summary.startswith("OK: 1 partitions, 4 of 4 segments checked with their records, ")
     assert ended.err == ""
 
 

@@ -44,7 +44,7 @@ def test_what_is_damaged_is_healed_and_what_is_lost_is_accepted(
         (gap,) = verb(tierd, "gaps", "accept", "t-0", "--why", "the test took it", "--who", "ada")
         (kept,) = verb(tierd, "gaps", "list")
         assert kept == gap == {**gap, "accepted": True, "who": "ada", "why": "the test took it"}
-        assert verb(tierd, "verify", "--deep")["verdict"] == "OK"
+        assert verb(tierd, "verify", "--deep")["verdict"] == "WARNING"
         verb(tierd, "evict")
         end = sent[-1].offset + 1
         got = traffic.consume_confluent(tierd.address, "t", gap["start"], end)

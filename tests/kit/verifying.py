@@ -9,6 +9,8 @@ from kit.tierer_bench import KEYS, Bench, drive, who
 from tierd.remote import crc
 from tierd.remote.open import Bucket
 from tierd.remote.store import ObjectStore
+from tierd.storage.view import PartitionView
+from tierd.tiering.options import TopicState
 from tierd.tiering.segments import RemoteSegment
 from tierd.tiering.verify.run import Progress, Report, Verify
 from tierd.tiering.verify.spending import Budget
@@ -53,12 +55,25 @@ def reasons(report: Report) -> str:
     return "\n".join(text for one in report.standing.reports for found in one.ranges for text in found.reasons)
 
 
+def topic_of(view: PartitionView, *, adopted: bool = True, **config: str) -> TopicState:
+    """The topic of *view*, for `Bench.open`. Without it the bench writes no topic file."""
+    settings = {name.replace("_", "."): value for name, value in config.items()}
+    return TopicState(
+        topic=view.name.topic,
+        topic_id=view.id.topic_id,
+        partitions=view.id.partition + 1,
+        config=settings,
+        created_ms=1,
+        adopted=adopted,
+    )
+
+
 def with_copy(tmp_path: Path, work: Callable[[Bench, Looked, list[RemoteSegment]], None]) -> None:
     """A partition of several segments, all copied, its head written."""
 
     async def run(bench: Bench) -> None:
         view = bench.adopt("codec-none-0")
-        await bench.open(who())
+        await bench.open(who(), topics=(topic_of(view),))
         await bench.copy()
         await bench.tierer.publish_head(view.id)
         rows = [row.remote for row in bench.catalog.segments(view.id)]

@@ -10,6 +10,7 @@ import pytest
 
 from kit.clock import FakeClock
 from kit.tierer_bench import KEYS, Bench, drive, no_report, who
+from kit.verifying import told
 from tierd.base.errors import CorruptFile, RemoteUnavailable, Usage
 from tierd.config.topic import DAY_MS
 from tierd.remote.crc import crc32c
@@ -109,13 +110,14 @@ def test_an_accepted_gap_is_kept_with_who_and_why_and_holds_nothing_up(tmp_path:
         assert (await bench.tierer.verbs.evict(no_report)).outcome is Outcome.DONE
         assert bench.catalog.covering(view.id, lost.base) is None
         assert bench.store.head(lost.indexes_key).size, "what is left of it is nobody's to delete"
-        assert verified(bench).verdict is Verdict.OK
+        warned = [(Verdict.WARNING, lost.base, lost.next_base)]
+        assert [one for one in told(verified(bench)) if one[0] is not Verdict.OK] == warned
         await bench.tierer.publish_head(view.id)
         stored = read_head(bench.store, KEYS, name.topic, view.id.topic_id, name.partition)
         assert stored is not None
         assert not stored.head.names(lost.segment_id)
         assert [(gap.start, gap.stop, gap.who) for gap in stored.head.gaps] == [(lost.base, lost.next_base, "ada@h")]
-        assert verified(bench).verdict is Verdict.OK, "also once the head has forgotten the segment"
+        assert [one for one in told(verified(bench)) if one[0] is not Verdict.OK] == warned, "also without a head entry"
 
     with_lost(tmp_path, work)
 

@@ -34,6 +34,7 @@ from tierd.tiering.restore.partition import Restored
 from tierd.tiering.restore.plan import PartitionPlan, Plan, make_plan
 from tierd.tiering.restore.run import Progress, Restore
 from tierd.tiering.restore.thaw import TIERS
+from tierd.tiering.verify.coverage import COMPACTED
 
 _THREADS = 4
 _NOBODYS = frozenset({names.LOCK, "lost+found"})
@@ -101,6 +102,9 @@ def restore(
         check_ids(plan, begun)
         for line in cautions(plan, asked):
             click.echo(line, err=True)
+        for name in plan.without_topic_file:
+            what = "its settings and its partitions without archived records are not restored"
+            click.echo(f"topic {name}: WARNING: the bucket has no topic file; {what}", err=True)
         begun = begun.with_ids(one.topic.topic_id for one in plan.topics)
         groups = _groups(found.bucket, plan, begun)
         if dry_run:
@@ -218,7 +222,9 @@ def _planned(one: PartitionPlan) -> dict[str, Any]:
 
 def _facts(one: Restored) -> dict[str, Any]:
     offsets = {"log_start": one.log_start, "log_end": one.log_end}
-    return _planned(one.plan) | offsets | {"topic_id": str(one.topic_id), "lost": [asdict(lost) for lost in one.lost]}
+    warnings = [{"start": found.start, "stop": found.stop, "reason": found.reason} for found in one.warnings]
+    missing = {"lost": [asdict(lost) for lost in one.lost], "warnings": warnings}
+    return _planned(one.plan) | offsets | {"topic_id": str(one.topic_id)} | missing
 
 
 def _show_plan(plan: Plan, groups: Clamped | None, *, as_json: bool) -> None:
@@ -240,6 +246,10 @@ def _show(plan: Plan, groups: Clamped | None, restored: Sequence[Restored], to: 
         for lost in one.lost:
             what = "accepted as lost" if lost.accepted else "LOST"
             click.echo(f"{one.plan.name}: {what}: offsets {lost.start} to {lost.stop - 1}: {lost.reason}")
+        if unexplained := [found for found in one.warnings if found.reason != COMPACTED]:
+            first, more = unexplained[0], f" and {len(unexplained) - 1} more ranges" if len(unexplained) > 1 else ""
+            where = f"offsets {first.start} to {first.stop - 1}{more}"
+            click.echo(f"{one.plan.name}: WARNING: {where}: {first.reason}", err=True)
     click.echo(f"restored to {to}: {_total(plan, groups)}")
 
 

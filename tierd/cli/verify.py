@@ -1,7 +1,8 @@
 """`tierd verify`: whether the bucket still has what it should have. Reads only; with a daemon or without one."""
 
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+import sqlite3
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
 from dataclasses import asdict, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -19,10 +20,12 @@ from tierd.cli.places import json_option, place_options
 from tierd.cli.screen import print_json, size, verb_progress
 from tierd.config.load import Options, load
 from tierd.config.model import Settings
-from tierd.config.state_files import VERIFY
+from tierd.config.state_files import CATALOG, VERIFY
 from tierd.remote.keyring import load_ring
 from tierd.remote.open import open_store
 from tierd.storage.disk import PosixDisk
+from tierd.tiering.catalog import Catalog
+from tierd.tiering.options import TopicState
 from tierd.tiering.verify import standing
 from tierd.tiering.verify.run import Progress, Report, Verify
 from tierd.tiering.verify.spending import Budget
@@ -63,11 +66,11 @@ def verify(
     anew: bool,
     as_json: bool,
 ) -> int:
-    """Look whether the bucket has all that it should have, and give a verdict on each range of offsets.
+    """Check that the archive is complete and intact, and print a verdict for each range of offsets.
 
-    Sizes, manifests, gaps, leader epochs, and CRC-32Cs as the bucket states them; with --deep all objects are read.
-    Nothing is written to the bucket, no claim is needed. What a budget leaves over the next run looks at, and another
-    sample. Exit code 1 when there is a FAILURE.
+    By default only metadata is checked: object sizes, manifests, record counts, leader epochs, topic files, and the
+    checksums that the server reports. --deep reads every record batch. Nothing is written to the bucket. A run that
+    reaches its budget is resumed by the next one. The exit code is 1 if there is a FAILURE.
     """
     if heal and not (data or state or config):
         raise click.UsageError("--heal goes with the place of a tierd that runs: --data, --state or -c")
@@ -82,6 +85,7 @@ def verify(
             Budget(budget_requests, budget_bytes),
             file,
             anew=anew,
+            unwritten=_unwritten_topics(settings) if here and remote is None else (),
         )
     if as_json:
         print_json(document(report))
@@ -126,7 +130,28 @@ def _stored_url(settings: Settings) -> str | None:
     return stored_url(settings)
 
 
-def _look(settings: Settings, fresh: Standing, budget: Budget, file: Path | None, *, anew: bool) -> Report:
+def _unwritten_topics(settings: Settings) -> list[TopicState]:
+    """The topic changes that the local catalog has not yet written to the bucket."""
+    path = settings.state_dir / CATALOG
+    if not path.exists():
+        return []
+    try:
+        with closing(Catalog.open(path)) as catalog:
+            return catalog.topics(dirty=True)
+    except (TierdError, OSError, sqlite3.Error) as error:
+        click.echo(f"topic files are not compared with the local catalog: {error}", err=True)
+        return []
+
+
+def _look(
+    settings: Settings,
+    fresh: Standing,
+    budget: Budget,
+    file: Path | None,
+    *,
+    anew: bool,
+    unwritten: Sequence[TopicState],
+) -> Report:
     clock, disk = SystemClock(), PosixDisk()
 
     def keep(now: Standing) -> None:
@@ -139,7 +164,16 @@ def _look(settings: Settings, fresh: Standing, budget: Budget, file: Path | None
     try:
         with verb_progress("verify") as show:
             begun = standing.begin(kept, fresh, anew=anew)
-            return Verify(bucket, clock, begun, budget=budget, threads=_THREADS, keep=keep, report=_shown(show)).run()
+            return Verify(
+                bucket,
+                clock,
+                begun,
+                budget=budget,
+                threads=_THREADS,
+                keep=keep,
+                report=_shown(show),
+                unwritten=unwritten,
+            ).run()
     finally:
         bucket.store.close()
 
@@ -165,6 +199,7 @@ def document(report: Report) -> dict[str, Any]:
         "requests": now.requests,
         "bytes": now.bytes,
         "problems": list(report.problems),
+        "warnings": list(report.warnings),
         "partitions": [_partition(one) for one in now.reports],
     }
 
@@ -180,6 +215,8 @@ def _show(report: Report, *, resumable: bool) -> None:
     now = report.standing
     for problem in report.problems:
         click.echo(f"{Verdict.FAILURE}: {problem}")
+    for warning in report.warnings:
+        click.echo(f"{Verdict.WARNING}: {warning}")
     ids: dict[str, set[Uuid]] = {}
     for one in now.reports:
         ids.setdefault(one.topic, set()).add(one.topic_id)
@@ -188,8 +225,9 @@ def _show(report: Report, *, resumable: bool) -> None:
         for found in one.ranges:
             click.echo(f"{one.topic}-{one.partition}{which}: {_words(found)}")
     segments, looked_into = sum(one.segments for one in now.reports), sum(one.looked_into for one in now.reports)
+    scope = "checked with their records" if now.deep else "checked by metadata only (--deep reads the records)"
     click.echo(
-        f"{report.verdict}: {len(now.reports)} partitions, {looked_into} of {segments} segments looked into,"
+        f"{report.verdict}: {len(now.reports)} partitions, {looked_into} of {segments} segments {scope},"
         f" {now.requests} requests, {size(now.bytes)}"
     )
     if now.cursor is not None:

@@ -73,7 +73,14 @@ class Check:
 
         budget = Budget(asked.requests, asked.bytes, is_open)
         return Verify(
-            state.bucket, state.clock, begun, budget=budget, threads=_THREADS, keep=keep, report=_nobody_looks
+            state.bucket,
+            state.clock,
+            begun,
+            budget=budget,
+            threads=_THREADS,
+            keep=keep,
+            report=_nobody_looks,
+            unwritten=state.catalog.topics(dirty=True),
         ).run()
 
     def _tell(self, report: Report) -> None:
@@ -94,6 +101,8 @@ class Check:
             self._suspect(part, found.start, found.stop)
         for problem in report.problems:
             log.error("the bucket has a document that cannot be read: %s", problem)
+        for warning in report.warnings:
+            log.warning("verification: %s", warning)
         if not report.complete:
             return
         state, now = self._state, report.standing

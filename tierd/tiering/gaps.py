@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from tierd.base.errors import CorruptFile, RemoteUnavailable, Usage
 from tierd.base.ids import PartitionId
-from tierd.base.spans import uncovered
+from tierd.base.spans import covers, uncovered
 from tierd.remote.heads import Gap, read_head
 from tierd.tiering.copying import Copying
 from tierd.tiering.lifecycle import CopyState
@@ -115,7 +115,7 @@ class Gaps:
         """
         row = self._find(topic, partition)
         name = f"{topic}-{partition}"
-        found = chosen(self._missing(row), start, stop, name)
+        found = chosen(self._missing(row) + self._inside_segments(row, start, stop), start, stop, name)
         again = next((one for one in found if self._comes_back(row.part, one)), None)
         if again is not None:
             raise Usage(f"{name}: offsets {again.start} to {again.stop - 1} are on the disk: they are copied again")
@@ -163,6 +163,23 @@ class Gaps:
         lost = [Missing(loss.base, loss.next_base, loss.why) for loss in state.losses.of(row.part)]
         found = [*lost, *holes(ranges, log_start, row.copied_to or 0)]
         return sorted((one for one in found if one.stop > log_start), key=lambda one: one.start)
+
+    def _inside_segments(self, row: CatalogPartition, start: int | None, stop: int | None) -> list[Missing]:
+        """The range [start, stop), if intact segments span it and their record counts leave that many offsets empty.
+
+        The catalog does not know which offsets of a segment have no record, so the operator has to name them.
+        """
+        if start is None or stop is None or any(one.start < stop and start < one.stop for one in self._missing(row)):
+            return []
+        catalog = self._state.catalog
+        segments = catalog.committed(row.part, start, stop)
+        spans = [(one.remote.base, one.remote.next_base) for one in segments]
+        accepted = [*catalog.gaps.spans(row.part), (start, stop)]
+        for segment, span in zip(segments, spans, strict=True):
+            records = segment.records if segment.remote.size_bytes else 0
+            if records is None or records > sum(end - begin for begin, end in uncovered(accepted, *span)):
+                return []
+        return [Missing(start, stop, "no record has these offsets")] if covers(spans, start, stop) else []
 
     def _comes_back(self, part: PartitionId, one: Missing) -> bool:
         """Whether the disk has a segment that takes the lost one's place."""

@@ -10,7 +10,7 @@ from kit.bucket import in_weed
 from kit.golden import golden, partitions
 from kit.tierer_bench import KEYS as BENCH_KEYS
 from kit.tierer_bench import SETTINGS, Bench, drive, who
-from kit.verifying import DEEP, FRESH, Looked, flip, reasons, replaced, told, with_copy
+from kit.verifying import DEEP, FRESH, Looked, flip, reasons, replaced, told, topic_of, with_copy
 from kit.weed import Weed
 from tierd.base.clock import SystemClock
 from tierd.remote import crc
@@ -59,11 +59,17 @@ def test_whatever_tierd_copies_is_whole(tmp_path: Path, folder: Path) -> None:
 
     async def work(bench: Bench) -> None:
         view = bench.local.adopt(folder, bench.root / "data", SETTINGS)
-        await bench.open(who())
+        await bench.open(who(), topics=(topic_of(view),))
         await bench.copy()
         await bench.tierer.publish_head(view.id)
         report = Looked(Bucket(bench.store, BENCH_KEYS, "memory:"))()
-        assert (report.verdict, reasons(report)) == (Verdict.OK, "")
+        if not folder.name.startswith("compacted"):
+            assert (report.verdict, reasons(report)) == (Verdict.OK, "")
+            return
+        for fresh in (FRESH, DEEP):
+            report = Looked(Bucket(bench.store, BENCH_KEYS, "memory:"))(fresh)
+            assert report.verdict is Verdict.WARNING
+            assert all("compact" in reason for reason in reasons(report).splitlines())
 
     drive(tmp_path, work)
 

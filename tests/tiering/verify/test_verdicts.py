@@ -78,13 +78,13 @@ def test_ranges_are_cut_where_the_verdict_changes_and_joined_where_it_does_not()
     ]
 
 
-def test_a_failure_in_an_accepted_gap_is_none_and_one_beside_it_stays() -> None:
+def test_failure_becomes_a_warning_only_inside_an_accepted_gap() -> None:
     gap = Gap(start=10, stop=20, reason="the disk burnt")
     found = ranges([(0, 30)], [Finding(FAILURE, 5, 25, "gone")], [gap])
     assert [(one.verdict, one.start, one.stop) for one in found] == [
         (OK, 0, 5),
         (FAILURE, 5, 10),
-        (OK, 10, 20),
+        (WARNING, 10, 20),
         (FAILURE, 20, 25),
         (OK, 25, 30),
     ]

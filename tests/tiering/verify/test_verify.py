@@ -83,7 +83,7 @@ def test_a_deep_look_needs_no_crc_to_find_a_broken_batch(tmp_path: Path) -> None
             bench.store.put(row.manifest_key, raw, crc32c=crc.crc32c(raw))
         bench.store.delete([KEYS.head(rows[0].topic, rows[0].part.topic_id, 0)])
         assert look().verdict is Verdict.WARNING
-        assert "nobody knows the CRC-32C" in reasons(look())
+        assert "CRC-32C of the uploaded objects is not recorded" in reasons(look())
         replaced(bench.store, rows[1].log_key, flip)
         found = told(look())
         assert [one[0] for one in found] == [Verdict.WARNING, Verdict.FAILURE, Verdict.WARNING]
@@ -128,7 +128,7 @@ def test_a_manifest_of_another_segment_and_one_that_says_other_sizes(tmp_path: P
     with_copy(tmp_path, work)
 
 
-def test_an_accepted_gap_is_green(tmp_path: Path) -> None:
+def test_accepted_gap_is_a_warning(tmp_path: Path) -> None:
     def work(bench: Bench, look: Looked, rows: list[RemoteSegment]) -> None:
         lost = rows[2]
         bench.store.delete([lost.log_key, lost.indexes_key, lost.manifest_key])
@@ -138,7 +138,7 @@ def test_an_accepted_gap_is_green(tmp_path: Path) -> None:
         gap = Gap(start=lost.base, stop=lost.next_base, reason="the disk burnt")
         HEAD.put(bench.store, KEYS.head(lost.topic, lost.part.topic_id, 0), replace(stored.head, gaps=(gap,)))
         report = look()
-        assert report.verdict is Verdict.OK
+        assert report.verdict is Verdict.WARNING
         assert "the disk burnt" in reasons(report)
 
     with_copy(tmp_path, work)

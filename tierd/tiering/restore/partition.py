@@ -30,6 +30,7 @@ from tierd.storage.names import (
 from tierd.storage.txnindex import encode_txn_index, parse_txn_index
 from tierd.tiering.gaps import holes
 from tierd.tiering.restore.plan import PartitionPlan
+from tierd.tiering.verify.verdicts import Finding, Verdict
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +54,8 @@ class Restored:
     size_bytes: int
     """Of its `.log` files."""
     lost: tuple[Lost, ...]
+    warnings: tuple[Finding, ...] = ()
+    """Offsets without a record that compaction removed or could have removed."""
 
 
 def under_way(root: Path, name: TopicPartition, topic_id: Uuid) -> Path:
@@ -122,8 +125,14 @@ class Folder:
             if file is None or file.mark is not Mark.NONE or file.offset not in wanted:
                 disk.unlink(path)
 
-    def result(self, accepted: Sequence[Gap]) -> Restored:
-        """What lies there once it has its name."""
+    def result(self, accepted: Sequence[Gap], missing: Sequence[Finding] = ()) -> Restored:
+        """What lies there once it has its name. *missing*: the offsets without a record inside its segments."""
+        spans = [(gap.start, gap.stop) for gap in accepted]
+        inside = [
+            Lost(one.start, one.stop, one.reason, not holes(spans, one.start, one.stop))
+            for one in missing
+            if one.verdict is Verdict.FAILURE
+        ]
         sizes = _logs(self.final)
         last = max(sizes)
         end, start = _end(self.final, last), max(self.plan.log_start, min(sizes))
@@ -133,7 +142,8 @@ class Folder:
             log_start=min(start, end),
             log_end=end,
             size_bytes=sum(sizes.values()),
-            lost=tuple(self._lost(sizes, end, accepted)),
+            lost=tuple(sorted([*self._lost(sizes, end, accepted), *inside], key=lambda lost: lost.start)),
+            warnings=tuple(one for one in missing if one.verdict is Verdict.WARNING),
         )
 
     def _lost(self, sizes: Mapping[int, int], end: int, accepted: Sequence[Gap]) -> list[Lost]:

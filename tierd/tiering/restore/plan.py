@@ -1,15 +1,16 @@
 """What a restore will make: topics, partitions and segments, as every reader of the bucket sees them."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from difflib import get_close_matches
 from itertools import pairwise
 
 from tierd.base.errors import CorruptFile, StartRefused, Usage
-from tierd.base.ids import PartitionId, TopicPartition
+from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.remote.errors import NotFound
 from tierd.remote.manifest import EpochStart
 from tierd.remote.open import Bucket
+from tierd.remote.topics import list_topic_keys
 from tierd.remote.view import ArchivedTopic
 from tierd.storage.names import is_topic
 from tierd.tiering.archive.survey import Survey
@@ -17,6 +18,7 @@ from tierd.tiering.lifecycle import CopyState
 from tierd.tiering.restore.journal import End
 from tierd.tiering.restore.pieces import Piece, piece_below, whole
 from tierd.tiering.segments import RemoteSegment
+from tierd.tiering.verify.coverage import LossEvidence
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,6 +40,9 @@ class PartitionPlan:
     """It ends lower than was asked for, because a transaction is open there."""
     open_from: int | None = None
     """Where the oldest transaction begins whose end the bucket does not have."""
+    evidence: LossEvidence = field(default_factory=LossEvidence)
+    complete: frozenset[Uuid] = frozenset()
+    """The segments whose record count shows that every offset has a record."""
 
     @property
     def is_cut(self) -> bool:
@@ -85,6 +90,8 @@ class Plan:
     topics: tuple[TopicPlan, ...]
     unreadable: tuple[str, ...] = ()
     """See `Survey`."""
+    without_topic_file: tuple[str, ...] = ()
+    """The topics of a bucket written by tierd whose topic file is missing."""
 
     @property
     def partitions(self) -> Iterator[PartitionPlan]:
@@ -125,7 +132,9 @@ def make_plan(survey: Survey, wanted: Sequence[str]) -> Plan:
         if not is_topic(topic.name):
             raise Usage(f"topic {topic.name!r} cannot be restored: no directory can have its name")
     topics = (TopicPlan(topic=one, partitions=tuple(_partitions(survey, one))) for one in chosen)
-    return Plan(url, survey.has_owner, tuple(topics), survey.unreadable)
+    listed = {key.topic_id for key in list_topic_keys(survey.bucket.store, survey.bucket.keys)}
+    without_file = tuple(one.name for one in chosen if survey.has_owner and one.topic_id not in listed)
+    return Plan(url, survey.has_owner, tuple(topics), survey.unreadable, without_file)
 
 
 def _meant(name: str, found: Mapping[str, ArchivedTopic]) -> str:
@@ -136,8 +145,9 @@ def _meant(name: str, found: Mapping[str, ArchivedTopic]) -> str:
 def _partitions(survey: Survey, topic: ArchivedTopic) -> Iterator[PartitionPlan]:
     for number, shown in enumerate(topic.partitions):
         part = PartitionId(topic.topic_id, number)
-        rows = [row.remote for row in survey.catalog.segments(part, CopyState.COPY_FINISHED)]
-        segments = tuple(one for one in rows if one.next_base > shown.log_start)
+        rows = survey.catalog.segments(part, CopyState.COPY_FINISHED)
+        segments = tuple(row.remote for row in rows if row.remote.next_base > shown.log_start)
+        complete = (row.remote for row in rows if row.records == row.remote.next_base - row.remote.base)
         yield PartitionPlan(
             source=part,
             source_topic=segments[0].topic if segments else topic.name,
@@ -148,6 +158,8 @@ def _partitions(survey: Survey, topic: ArchivedTopic) -> Iterator[PartitionPlan]
             pieces=tuple(_pieces(survey.bucket, segments)),
             source_end=shown.log_end,
             open_from=shown.open_from,
+            evidence=LossEvidence.of(survey.heads.get(part), topic.config),
+            complete=frozenset(segment.segment_id for segment in complete),
         )
 
 

@@ -12,12 +12,13 @@ from tierd.base.disk import Disk, publish
 from tierd.base.errors import CorruptFile, DiskFull, StartRefused
 from tierd.base.ids import TopicPartition
 from tierd.remote.errors import NotFound
-from tierd.remote.heads import Gap, read_head
+from tierd.remote.heads import ALL_OFFSETS, Gap, read_head
 from tierd.remote.open import Bucket
 from tierd.storage import names
 from tierd.storage.checkpoints import encode_checkpoint
 from tierd.storage.identity import topic_id_of
 from tierd.storage.metadata import encode_clean_shutdown
+from tierd.tiering.restore.completeness import find_missing_offsets
 from tierd.tiering.restore.journal import Journal
 from tierd.tiering.restore.partition import Folder, Restored
 from tierd.tiering.restore.plan import PartitionPlan, Plan
@@ -156,8 +157,9 @@ class Restore:
     def _finished(self, folder: Folder) -> Restored:
         if not folder.final.exists():
             folder.finish(self.disk)
-        found = folder.result(())
-        return folder.result(self._accepted(folder.plan)) if found.lost else found
+        missing = list(find_missing_offsets(folder.final, folder.plan))
+        found = folder.result((), missing)
+        return folder.result(self._accepted(folder.plan), missing) if found.lost else found
 
     def _accepted(self, plan: PartitionPlan) -> tuple[Gap, ...]:
         try:
@@ -180,4 +182,12 @@ class Restore:
             (names.RECOVERY_POINT_CHECKPOINT, ends),
         ):
             publish(self.disk, self.root / name, encode_checkpoint(offsets))
+        # Without a record of earlier compaction, a new archive of these logs would report its holes as lost records.
+        cleaned = {
+            one.plan.name: max(warning.stop for warning in one.warnings)
+            for one in restored
+            if one.warnings and one.plan.evidence.compacted_below != ALL_OFFSETS
+        }
+        if cleaned:
+            publish(self.disk, self.root / names.CLEANER_CHECKPOINT, encode_checkpoint(cleaned))
         publish(self.disk, self.root / names.CLEAN_SHUTDOWN, encode_clean_shutdown(_NO_BROKER_EPOCH))

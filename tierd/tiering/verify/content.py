@@ -20,6 +20,7 @@ from tierd.storage.scan import SegmentScan
 from tierd.storage.snapshot import parse_snapshot
 from tierd.storage.sparse import OffsetEntries, TimeEntries
 from tierd.storage.txnindex import AbortedEntry, parse_txn_index
+from tierd.tiering.verify.coverage import Coverage, indexed_offsets
 from tierd.tiering.verify.verdicts import Finding, Verdict
 
 
@@ -104,13 +105,20 @@ class _Walk:
             self.open.add(header.producer_id)
 
 
-def check_content(told: Told, log: Iterator[bytes | bytearray], files: IndexFiles | None) -> list[Finding]:
+def check_content(
+    told: Told, log: Iterator[bytes | bytearray], files: IndexFiles | None, coverage: Coverage | None = None
+) -> list[Finding]:
     """All that is wrong with a segment's log and with its index *files* (None: they could not be had; that is said
-    elsewhere)."""
+    elsewhere).
+
+    Missing offsets are not among the findings, because the stored segment is intact. They are collected in *coverage*.
+    """
     findings: list[Finding] = []
     indexes = _Indexes(told, files, findings)
-    walk = _walk(told, Pieces(log), indexes.offsets, findings)
+    walk = _walk(told, Pieces(log), indexes.offsets, findings, coverage)
     indexes.compare(walk)
+    if coverage is not None:
+        coverage.indexed += indexed_offsets(indexes.offsets, indexes.times)
     if walk.wrong_epoch is not None:
         offset, epoch, expected = walk.wrong_epoch
         reason = f"{told.log_key}: the batch at offset {offset} has epoch {epoch}, the manifest says {expected}"
@@ -123,7 +131,9 @@ def check_content(told: Told, log: Iterator[bytes | bytearray], files: IndexFile
     return findings
 
 
-def _walk(told: Told, pieces: Pieces, offsets: OffsetEntries | None, findings: list[Finding]) -> _Walk:
+def _walk(
+    told: Told, pieces: Pieces, offsets: OffsetEntries | None, findings: list[Finding], coverage: Coverage | None
+) -> _Walk:
     """Every batch; behind one that is broken it goes on where the offset index names the next."""
     walk = _Walk()
     position, expected = 0, told.base
@@ -132,6 +142,8 @@ def _walk(told: Told, pieces: Pieces, offsets: OffsetEntries | None, findings: l
         scan.next_offset = expected
         for at, header in scan:
             walk.take(at, header)
+            if coverage is not None:
+                coverage.add(header)
             _look_at(told, walk, header, scan, findings)
         expected = scan.next_offset
         if scan.problem is None:
@@ -190,7 +202,7 @@ class _Indexes:
         self._told = told
         self._findings = findings
         self.offsets: OffsetEntries | None = None
-        self._times: TimeEntries | None = None
+        self.times: TimeEntries | None = None
         self._aborted: list[AbortedEntry] | None = None
         if files is not None:
             self._parse(told, files)
@@ -202,7 +214,7 @@ class _Indexes:
         except CorruptFile as error:
             self._wrong(f"offset index: {error}")
         try:
-            self._times = TimeEntries.from_bytes(files.timestamp, told.base, where, told.next_base)
+            self.times = TimeEntries.from_bytes(files.timestamp, told.base, where, told.next_base)
         except CorruptFile as error:
             self._wrong(f"time index: {error}")
         try:
@@ -238,7 +250,7 @@ class _Indexes:
 
     def _compare_times(self, walk: _Walk) -> None:
         """No batch before the one that an entry names has a later timestamp than the entry."""
-        times = self._times
+        times = self.times
         for timestamp_ms, offset in zip(times.timestamps, times.offsets, strict=True) if times else ():
             at = bisect_right(walk.bases, offset) - 1  # the batch with that offset
             if at > 0 and walk.largest_ms[at - 1] > timestamp_ms:

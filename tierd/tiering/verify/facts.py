@@ -42,6 +42,11 @@ class Seen:
         """A range without records: no object exists."""
         return self.entry is not None and self.entry.size_bytes == 0
 
+    @property
+    def records(self) -> int | None:
+        """The number of records that the copier counted; None if it is not recorded."""
+        return 0 if self.empty else self.row.records
+
     def missing(self) -> str | None:
         """The object that is not there."""
         gone = [kind for kind in ObjectKind if kind not in self.objects]

@@ -15,7 +15,7 @@ from tierd.remote.open import Bucket
 from tierd.remote.owner import OwnerClaim, claimed_epochs, read_claim
 from tierd.remote.pages import HeadEntry
 from tierd.remote.store import ObjectInfo
-from tierd.remote.topics import list_topic_keys, read_topic
+from tierd.remote.topics import TopicFile, list_topic_keys, read_topic
 from tierd.tiering.choice import RunStart
 from tierd.tiering.intake import named_row
 from tierd.tiering.verify.facts import PartitionFacts, Seen, Unread
@@ -47,6 +47,10 @@ class Archives:
     claims: tuple[OwnerClaim, ...] = ()
     problems: tuple[str, ...] = field(default=())
     """Documents that cannot be read, each with its key."""
+    files: Mapping[Uuid, TopicFile] = field(default_factory=dict)
+    """The topic files, including tombstones."""
+    unreadable_topics: frozenset[Uuid] = frozenset()
+    """Topics whose file is among the `problems`."""
 
 
 def survey(bucket: Bucket) -> Archives:
@@ -66,16 +70,26 @@ def survey(bucket: Bucket) -> Archives:
             problems.append(str(error))
         else:
             claims += [claim] if claim is not None else []
-    deleted = set()
+    files: dict[Uuid, TopicFile] = {}
+    unreadable = set()
     for key in list_topic_keys(store, keys):
         try:
             file = read_topic(store, keys, key.topic, key.topic_id)
         except CorruptFile as error:
             problems.append(str(error))
+            unreadable.add(key.topic_id)
         else:
-            deleted |= {key.topic_id} if file is not None and file.deleted_ms is not None else set()
+            files |= {} if file is None else {key.topic_id: file}
+    deleted = {topic_id for topic_id, file in files.items() if file.deleted_ms is not None}
     places = {one for one in _places(bucket) if one.topic_id not in deleted}
-    return Archives(archive=archive, places=tuple(sorted(places)), claims=tuple(claims), problems=tuple(problems))
+    return Archives(
+        archive=archive,
+        places=tuple(sorted(places)),
+        claims=tuple(claims),
+        problems=tuple(problems),
+        files=files,
+        unreadable_topics=frozenset(unreadable),
+    )
 
 
 def _places(bucket: Bucket) -> Iterator[Place]:
@@ -174,6 +188,7 @@ def entry_of_manifest(manifest: Manifest, extras: SegmentExtras) -> HeadEntry:
         size_bytes=manifest.size_bytes,
         index_sizes=tuple(part.length for part in manifest.layout.parts()),
         largest_timestamp_ms=manifest.largest_timestamp_ms,
+        records=extras.records,
         log_crc=extras.log_crc,
         indexes_crc=extras.indexes_crc,
         epochs=manifest.epochs,

@@ -1,19 +1,23 @@
 """One look at a whole bucket: partition by partition, several segments at a time, within a budget, resumable."""
 
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence, Set
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, replace
 
 from tierd.base.clock import Clock
 from tierd.base.errors import StartRefused
+from tierd.base.ids import Uuid
 from tierd.remote.limits import Urgency, now_urgent
 from tierd.remote.open import Bucket
+from tierd.tiering.options import TopicState
+from tierd.tiering.verify.coverage import LossEvidence
 from tierd.tiering.verify.facts import Judged, Seen, judge, seen_twice
 from tierd.tiering.verify.look import Archives, Place, read_facts, survey
-from tierd.tiering.verify.segment import check_segment, cost_of
+from tierd.tiering.verify.segment import check_count, check_segment, cost_of
 from tierd.tiering.verify.spending import Budget, Cost, CountedStore
 from tierd.tiering.verify.standing import Cursor, PartitionReport, Standing
+from tierd.tiering.verify.topic_files import check_topic_files
 from tierd.tiering.verify.verdicts import Finding, Verdict, in_sample, ranges, worst
 
 _KEEP_MS = 5_000
@@ -32,6 +36,8 @@ class Report:
     problems: tuple[str, ...]
     """Documents of the whole bucket that cannot be read."""
     archive_id: str | None
+    warnings: tuple[str, ...] = ()
+    """Topic files that are missing or out of date."""
 
     @property
     def complete(self) -> bool:
@@ -40,7 +46,9 @@ class Report:
     @property
     def verdict(self) -> Verdict:
         found = worst(one.verdict for one in self.standing.reports)
-        return Verdict.FAILURE if self.problems else found
+        if self.problems:
+            return Verdict.FAILURE
+        return worst((found, Verdict.WARNING)) if self.warnings else found
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,8 +73,10 @@ class Verify:
         threads: int,
         keep: Callable[[Standing], None],
         report: Callable[[Progress], None],
+        unwritten: Sequence[TopicState] = (),
     ) -> None:
-        """*keep* is given each standing that is worth to be kept."""
+        """*keep* is given each standing that is worth to be kept. For *unwritten* see `check_topic_files`."""
+        self._unwritten = unwritten
         self._store = CountedStore(bucket.store)
         self._bucket = replace(bucket, store=self._store)
         self._clock = clock
@@ -93,7 +103,12 @@ class Verify:
         finally:
             self._keep_now()
         archive_id = None if found.archive is None else str(found.archive.archive_id)
-        return Report(self._standing, found.problems, archive_id)
+        return Report(
+            self._standing,
+            found.problems,
+            archive_id,
+            tuple(check_topic_files(self._bucket.keys, found, self._unwritten)),
+        )
 
     def _places(self, found: Archives, pool: ThreadPoolExecutor) -> None:
         cursor = self._standing.cursor
@@ -106,7 +121,20 @@ class Verify:
                 return
             if not self._place(found, place, pool, cursor if place == at else None):
                 return
+        self._ensure_sample(found, pool)
         self._standing = replace(self._standing, cursor=None)
+
+    def _ensure_sample(self, found: Archives, pool: ThreadPoolExecutor) -> None:
+        """Check one segment if the sample selected none. Each turn takes another partition or segment."""
+        reports = self._standing.reports
+        if self._standing.percent >= 100 or any(one.looked_into for one in reports):
+            return
+        places = sorted({_place_of(one) for one in reports if one.segments} & set(found.places))
+        for number in range(len(places)):
+            turn, first = divmod(self._standing.turn, len(places))
+            self._place(found, places[(first + number) % len(places)], pool, None, forced_turn=turn)
+            if self._admitted:
+                return
 
     def _stop_at(self, place: Place, offset: int, findings: Sequence[Finding] = (), looked_into: int = 0) -> None:
         self._standing = replace(
@@ -122,9 +150,19 @@ class Verify:
         )
 
     # --- one partition -----------------------------------------------------------------------------------------------
-    def _place(self, found: Archives, place: Place, pool: ThreadPoolExecutor, cursor: Cursor | None) -> bool:
-        """False when the budget ended in it."""
-        judged = judge(read_facts(self._bucket, place, found.claims))
+    def _place(
+        self,
+        found: Archives,
+        place: Place,
+        pool: ThreadPoolExecutor,
+        cursor: Cursor | None,
+        forced_turn: int | None = None,
+    ) -> bool:
+        """False when the budget ended in it. With *forced_turn*, one segment is checked instead of the sample."""
+        facts = read_facts(self._bucket, place, found.claims)
+        judged = judge(facts)
+        file = found.files.get(place.topic_id)
+        evidence = LossEvidence.of(facts.head, {} if file is None else file.config)
         self._planned = self._store.cost
         offset = cursor.offset if cursor else 0
         findings = list(cursor.findings) if cursor else []
@@ -133,7 +171,9 @@ class Verify:
         self._total += len(todo)
         self._stop_at(place, offset, findings, looked_into)
         whole = True
-        for seen, result in self._each(pool, todo, crc_expected=found.archive is not None):
+        for seen, result in self._each(
+            pool, todo, self._sample(todo, forced_turn), evidence, crc_expected=found.archive is not None
+        ):
             if result is None:
                 whole = False
                 break
@@ -144,7 +184,10 @@ class Verify:
             self._told(place)
         report = self._judged(found, place, judged, findings, looked_into, offset if not whole else None)
         others = tuple(one for one in self._standing.reports if _place_of(one) != place)
-        self._standing = replace(self._standing, reports=(*others, report))
+        reports = (*others, report)
+        self._standing = replace(
+            self._standing, reports=reports if forced_turn is None else tuple(sorted(reports, key=_place_of))
+        )
         return whole
 
     def _judged(
@@ -179,7 +222,13 @@ class Verify:
         )
 
     def _each(
-        self, pool: ThreadPoolExecutor, todo: Sequence[Seen], *, crc_expected: bool
+        self,
+        pool: ThreadPoolExecutor,
+        todo: Sequence[Seen],
+        sample: Set[Uuid],
+        evidence: LossEvidence,
+        *,
+        crc_expected: bool,
     ) -> Iterator[tuple[Seen, "_Looked | None"]]:
         """Results in order, a few segments ahead; None for the first that the budget does not allow."""
         deep = self._standing.deep
@@ -187,14 +236,16 @@ class Verify:
 
         def take() -> tuple[Seen, _Looked]:
             seen, work = ahead.popleft()
-            return seen, _Looked([], 0) if work is None else _Looked(work.result(), 1)
+            return seen, _Looked(check_count(seen, evidence), 0) if work is None else _Looked(work.result(), 1)
 
         try:
             for seen in todo:
-                if not self._wanted(seen):
+                if seen.name.segment_id not in sample:
                     ahead.append((seen, None))
                 elif self._admit(cost_of(seen, deep=deep)):
-                    work = pool.submit(check_segment, self._bucket, seen, deep=deep, crc_expected=crc_expected)
+                    work = pool.submit(
+                        check_segment, self._bucket, seen, deep=deep, crc_expected=crc_expected, evidence=evidence
+                    )
                     ahead.append((seen, work))
                 else:
                     while ahead:
@@ -210,10 +261,12 @@ class Verify:
                 if begun is not None:
                     begun.cancel()
 
-    def _wanted(self, seen: Seen) -> bool:
-        if seen.empty or seen.missing() is not None:
-            return False
-        return in_sample(seen.name.segment_id, self._standing.percent, self._standing.turn)
+    def _sample(self, segments: Sequence[Seen], forced_turn: int | None) -> Set[Uuid]:
+        """The ids of the segments whose objects are to be checked."""
+        ids = [seen.name.segment_id for seen in segments if not seen.empty and seen.missing() is None]
+        if forced_turn is not None:
+            return {ids[forced_turn % len(ids)]} if ids else set()
+        return {segment_id for segment_id in ids if in_sample(segment_id, self._standing.percent, self._standing.turn)}
 
     def _admit(self, cost: Cost) -> bool:
         """The first one always is: so every run gets further."""

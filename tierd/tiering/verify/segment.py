@@ -13,7 +13,9 @@ from tierd.remote.keys import ObjectKind
 from tierd.remote.manifest import Manifest
 from tierd.remote.open import Bucket
 from tierd.remote.ranges import ByteRange
+from tierd.storage.sparse import TimeEntries
 from tierd.tiering.verify.content import Told, check_content
+from tierd.tiering.verify.coverage import Coverage, LossEvidence, judge_count, judge_coverage
 from tierd.tiering.verify.facts import Seen
 from tierd.tiering.verify.look import read_manifest
 from tierd.tiering.verify.spending import Cost
@@ -29,20 +31,23 @@ def cost_of(seen: Seen, *, deep: bool) -> Cost:
     """What `check_segment` will ask for, when nothing is wrong."""
     sizes = {kind: info.size for kind, info in seen.objects.items()}
     if not deep:
-        return Cost(_SHALLOW, sizes.get(ObjectKind.MANIFEST, 0))
+        cost = Cost(_SHALLOW, sizes.get(ObjectKind.MANIFEST, 0))
+        return cost.plus(Cost(1, seen.row.remote.layout.timestamp.length)) if _lacks_records(seen) else cost
     log_bytes = sizes.get(ObjectKind.LOG, 0)
     return Cost(2 + -(-log_bytes // RANGE_BYTES), sum(sizes.values()))
 
 
-def check_segment(bucket: Bucket, seen: Seen, *, deep: bool, crc_expected: bool) -> list[Finding]:
+def check_segment(
+    bucket: Bucket, seen: Seen, *, deep: bool, crc_expected: bool, evidence: LossEvidence | None = None
+) -> list[Finding]:
     """*seen* has all its objects in the listing. *crc_expected*: tierd wrote it, so its CRC-32Cs should be known.
 
-    Raises RemoteUnavailable.
+    Missing offsets are reported only with *evidence*. Raises RemoteUnavailable.
     """
     try:
         manifest, extras = seen.read or read_manifest(bucket, seen.stem)
     except ObjectArchived as error:
-        return [_of(seen, Verdict.WARNING, f"not looked into: {error}")]
+        return [_not_checked(seen, error), *check_count(seen, evidence)]
     except (NotFound, CorruptFile) as error:
         return [_of(seen, Verdict.FAILURE, str(error))]
     findings = compare(seen, manifest)
@@ -50,13 +55,54 @@ def check_segment(bucket: Bucket, seen: Seen, *, deep: bool, crc_expected: bool)
         return findings  # of which of them the objects are nobody can tell
     told = told_crcs(seen, extras)
     if crc_expected and None in (told.log, told.indexes):
-        findings.append(_of(seen, Verdict.WARNING, "nobody knows the CRC-32C that it was copied with"))
+        findings.append(_of(seen, Verdict.WARNING, "the CRC-32C of the uploaded objects is not recorded"))
     if not deep:
-        return findings + _stated(bucket, seen, told)
-    found = _content(bucket, seen, manifest, told)
-    if any(one.verdict is Verdict.FAILURE for one in found):
-        found = _content(bucket, seen, manifest, told)  # it may have been damaged on the way
-    return findings + found
+        findings += _stated(bucket, seen, told)
+        proven = evidence is not None and _lacks_records(seen) and _index_proves_loss(bucket, seen, manifest)
+        return findings + check_count(seen, evidence, index_proves_loss=proven)
+    found, coverage = _content(bucket, seen, manifest, told)
+    if _has_failure(found):
+        found, coverage = _content(bucket, seen, manifest, told)  # it may have been damaged on the way
+    if evidence is None or _has_failure(found) or coverage is None:
+        return findings + found + check_count(seen, evidence)
+    return findings + found + judge_coverage(coverage, evidence, seen.name.segment_id)
+
+
+def check_count(seen: Seen, evidence: LossEvidence | None, *, index_proves_loss: bool = False) -> list[Finding]:
+    """Report missing offsets from the recorded number of records. This needs no request."""
+    if evidence is None:
+        return []
+    span = (seen.base, seen.next_base)
+    return judge_count(span, seen.records, evidence, seen.name.segment_id, index_proves_loss=index_proves_loss)
+
+
+def _lacks_records(seen: Seen) -> bool:
+    return seen.records is not None and seen.records < seen.next_base - seen.base
+
+
+def _index_proves_loss(bucket: Bucket, seen: Seen, manifest: Manifest) -> bool:
+    """Whether the time index ends with a later timestamp than any batch has, as after a truncation of the source.
+
+    The index is the source's file, whereas the copier took the manifest's timestamp from the batches.
+    """
+    key, part = seen.stem + ObjectKind.INDEXES, manifest.layout.timestamp
+    if not part.length or manifest.largest_timestamp_ms is None:
+        return False
+    try:
+        transform = body_of(manifest, bucket.ring, seen.stem + ObjectKind.MANIFEST).transform
+        raw = transform.restore_index(bucket.store.get(key, part.start, part.stop), key, part.start)
+        last = TimeEntries.from_bytes(raw, manifest.base, key, manifest.next_base).last
+    except (KeyMissing, NotFound, RequestRefused, CorruptFile):
+        return False  # no proof; the record count is still reported
+    return last is not None and last[0] > manifest.largest_timestamp_ms
+
+
+def _has_failure(findings: list[Finding]) -> bool:
+    return any(one.verdict is Verdict.FAILURE for one in findings)
+
+
+def _not_checked(seen: Seen, error: Exception) -> Finding:
+    return _of(seen, Verdict.WARNING, f"not checked: {error}")
 
 
 def compare(seen: Seen, manifest: Manifest) -> list[Finding]:
@@ -111,21 +157,22 @@ def _stated(bucket: Bucket, seen: Seen, told: _Crcs) -> list[Finding]:
     return found
 
 
-def _content(bucket: Bucket, seen: Seen, manifest: Manifest, told: _Crcs) -> list[Finding]:
-    """Every byte of both objects."""
+def _content(bucket: Bucket, seen: Seen, manifest: Manifest, told: _Crcs) -> tuple[list[Finding], Coverage | None]:
+    """Check every byte of both objects. The coverage is None if the log could not be read."""
     findings: list[Finding] = []
+    coverage = Coverage(manifest.base, manifest.next_base)
     try:
         body = body_of(manifest, bucket.ring, seen.stem + ObjectKind.MANIFEST)
         stream = LogStream(bucket, seen.stem, body)
         files = _indexes(bucket, seen, manifest, body, told, findings)
-        findings += check_content(told_of(seen.stem, manifest), stream.pieces(), files)
+        findings += check_content(told_of(seen.stem, manifest), stream.pieces(), files, coverage)
     except (KeyMissing, ObjectArchived) as error:
-        return [_of(seen, Verdict.WARNING, f"not looked into: {error}")]
+        return [_not_checked(seen, error)], None
     except (NotFound, RequestRefused, CorruptFile) as error:
-        return [*findings, _of(seen, Verdict.FAILURE, str(error))]
+        return [*findings, _of(seen, Verdict.FAILURE, str(error))], None
     if told.log is not None and stream.ended and stream.crc != told.log:
         findings.append(_of(seen, Verdict.FAILURE, other_crc(stream.key, stream.crc, told.log)))
-    return findings
+    return findings, coverage
 
 
 def _indexes(

@@ -17,7 +17,7 @@ class Verdict(StrEnum):
 
     OK = "OK"
     WARNING = "WARNING"
-    """All records can be read; something that should be there, or agree, does not."""
+    """No new loss is proven, but some offsets have no record, metadata is missing, or a check could not be made."""
     FAILURE = "FAILURE"
     """Records are lost, or reads of them fail or give wrong answers."""
 
@@ -55,7 +55,7 @@ def worst(verdicts: Iterable[Verdict]) -> Verdict:
 def ranges(looked: Iterable[tuple[int, int]], findings: Sequence[Finding], gaps: Sequence[Gap]) -> list[Range]:
     """Offsets that were *looked* at, and those that *findings* are about, cut where the verdict or its reasons change.
 
-    A failure inside an accepted gap is none; what is not looked at and has no finding is in no range.
+    A failure inside an accepted gap becomes a warning. Offsets that were not checked and have no finding are omitted.
     """
     known = list(merged((*looked, *((one.start, one.stop) for one in findings))))
     spans = [*known, *((one.start, one.stop) for one in findings), *((gap.start, gap.stop) for gap in gaps)]
@@ -77,7 +77,7 @@ def _judge(start: int, stop: int, here: Sequence[Finding], gaps: Sequence[Gap]) 
     verdict = worst(one.verdict for one in here)
     accepted = next((gap for gap in gaps if gap.start <= start < gap.stop), None)
     if accepted is not None and verdict is Verdict.FAILURE:
-        return Range(Verdict.OK, start, stop, (f"accepted as lost: {accepted.reason}",))
+        return Range(Verdict.WARNING, start, stop, (f"accepted as lost: {accepted.reason}",))
     return Range(verdict, start, stop, tuple(dict.fromkeys(one.reason for one in here)))
 
 

@@ -4,6 +4,7 @@ Conditional writes are atomic under an `flock` per key; content is durable befor
 A directory that is a plain copy of an S3 bucket opens as it is: its ETags are then modification time and size.
 """
 
+import errno
 import functools
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -28,6 +29,7 @@ from tierd.remote.file_meta import (
 )
 from tierd.remote.file_names import children
 from tierd.remote.file_upload import FileUpload
+from tierd.remote.keys import OWN_FOLDER, Keys
 from tierd.remote.store import PART_BYTES, PIECE_BYTES, DeleteOutcome, ObjectInfo, UploadInfo
 
 T = TypeVar("T")
@@ -132,7 +134,7 @@ class FileStore:
     ) -> tuple[int, int]:
         """The first byte of what is asked for, and how many there are."""
         size = os.fstat(fd).st_size
-        if if_match is not None and not self._has_etag(key, path, if_match):
+        if if_match and not self._has_etag(key, path, if_match):
             raise PreconditionFailed(key, f"the object does not have ETag {if_match}")
         first = start or 0
         if start is not None and first >= size:
@@ -167,11 +169,11 @@ class FileStore:
         self._folders.check_there()
         try:
             path = self._folders.data(key)
-            there = path.is_file()
-        except (RequestRefused, OSError) as error:
+        except RequestRefused as error:
             raise NotFound(key) from error
-        if not there:
-            raise NotFound(key)
+        with mapped(key):
+            if not _is_file(path):
+                raise NotFound(key)
         return path
 
     def list(self, prefix: str, start_after: str | None = None) -> Iterator[ObjectInfo]:
@@ -251,6 +253,16 @@ def _info(key: str, facts: os.stat_result, meta: Meta | None) -> ObjectInfo:
     )
 
 
+def _is_file(path: Path) -> bool:
+    """False only if the file does not exist. Raises OSError if the file system cannot answer."""
+    try:
+        return path.is_file()
+    except OSError as error:
+        if error.errno == errno.ENAMETOOLONG:
+            return False
+        raise
+
+
 def _crc_as_of(path: Path, mtime_ns: int, size: int) -> int:
     """The arguments behind *path* are the cache's key: other content has others."""
     return file_crc(path)
@@ -285,4 +297,13 @@ def _files(folder: str, key: str, prefix: str, after: str) -> Iterator[tuple[str
             if full.startswith(prefix) and full > after:
                 yield full, Path(path)  # most are not asked for
         elif (full.startswith(prefix) or prefix.startswith(full)) and (after < full or after.startswith(full)):
-            yield from _files(path, full, prefix, after)
+            try:
+                yield from _files(path, full, prefix, after)
+            except PermissionError:
+                if key or _may_be_ours(full):
+                    raise
+
+
+def _may_be_ours(folder: str) -> bool:
+    """Whether tierd writes top-level folders with such a name. Others need not be readable, as `lost+found` is not."""
+    return folder == OWN_FOLDER or Keys("").parse_topic_folder(folder) is not None

@@ -35,11 +35,18 @@ def mapped(key: str) -> Iterator[None]:
     except (NotADirectoryError, IsADirectoryError, FileExistsError) as error:
         raise RequestRefused(key, "KeyConflict", "a key cannot be an object and a folder at once") from error
     except PermissionError as error:
-        raise AccessRefused(f"{key}: {error.strerror}; check owner and mode of the bucket's directory") from error
+        raise AccessRefused(f"{_describe(key, error)}; check owner and mode of the bucket's directory") from error
     except OSError as error:
         if error.errno == errno.EROFS:
-            raise AccessRefused(f"{key}: {error.strerror}") from error
-        raise RemoteUnavailable(f"{key}: {error.strerror}") from error
+            raise AccessRefused(_describe(key, error)) from error
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            raise BucketFull(f"{_describe(key, error)}; free space on this file system") from error
+        raise RemoteUnavailable(_describe(key, error)) from error
+
+
+def _describe(key: str, error: OSError) -> str:
+    """The path that failed, or the key if the error names none, and the reason."""
+    return f"{error.filename or key or 'the bucket directory'}: {error.strerror or error}"
 
 
 class Folders:
@@ -65,7 +72,8 @@ class Folders:
     def check_there(self) -> None:
         """Raises BucketMissing when a bucket that was there is gone: an unmounted disk is not an empty bucket."""
         seen = self._seen  # before looking: another thread may just be making it
-        there = (self.root / META_FOLDER).is_dir()
+        with mapped(str(self.root)):
+            there = (self.root / META_FOLDER).is_dir()
         if seen and not there:
             raise self._gone()
         if there:

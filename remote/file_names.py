@@ -12,6 +12,8 @@ from tierd.remote.errors import RequestRefused
 PIECE_BYTES = 240
 MORE = "~"
 META_FOLDER = ".tierd-meta"
+_SKIPPED = frozenset({META_FOLDER, "lost+found", ".snapshot", ".snapshots", ".zfs"})
+"""Top-level folders without objects: tierd's own, and those that file systems create at a mount point."""
 _CUT_BYTES = PIECE_BYTES + len(MORE)
 
 
@@ -42,13 +44,13 @@ def children(folder: str, *, top: bool) -> list[tuple[str, str]]:
     """
     try:
         with os.scandir(folder) as entries:
-            found = [(entry.name, entry.is_dir(), entry.path) for entry in entries]
+            found = [
+                (entry.name, entry.is_dir(), entry.path) for entry in entries if not top or entry.name not in _SKIPPED
+            ]
     except (FileNotFoundError, NotADirectoryError):
         return []
     named: list[tuple[str, str]] = []
     for name, is_folder, path in found:
-        if top and name == META_FOLDER:
-            continue
         if not name.endswith(MORE):
             named.append((name + "/" if is_folder else name, path))
         elif is_folder and len(os.fsencode(name)) == _CUT_BYTES:

@@ -37,8 +37,8 @@ def files_of(options: "S3Options", environment: Mapping[str, str]) -> list[Path]
     found: list[Path] = []
     if options.access_key_id is None and not ("AWS_ACCESS_KEY_ID" in environment and options.profile is None):
         found += [
-            Path(environment.get("AWS_SHARED_CREDENTIALS_FILE") or "~/.aws/credentials").expanduser(),
-            Path(environment.get("AWS_CONFIG_FILE") or "~/.aws/config").expanduser(),
+            _expand_home(environment.get("AWS_SHARED_CREDENTIALS_FILE") or "~/.aws/credentials"),
+            _expand_home(environment.get("AWS_CONFIG_FILE") or "~/.aws/config"),
         ]
         found += [Path(environment[name]) for name in _TOKEN_FILES if environment.get(name)]
     if options.ca_bundle is not None:
@@ -46,6 +46,11 @@ def files_of(options: "S3Options", environment: Mapping[str, str]) -> list[Path]
     else:
         found += [Path(environment[name]) for name in ("AWS_CA_BUNDLE", "REQUESTS_CA_BUNDLE") if environment.get(name)]
     return found
+
+
+def _expand_home(path: str) -> Path:
+    """Unlike `Path.expanduser`, this does not raise for a user without a home directory."""
+    return Path(os.path.expanduser(path))
 
 
 _TOKEN_FILES = ("AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE")
@@ -73,9 +78,9 @@ class Renewal(FileSystemEventHandler):
         self._observer: BaseObserver | None = None
 
     def start(self) -> None:
-        """Watch every directory that is there; without inotify nothing is watched, and it is said."""
-        places = [place for file in self._files for place in (file.parent, file.resolve().parent)]
-        folders = {place for place in places if place.is_dir()}
+        """Watch every directory that exists and is readable; without inotify nothing is watched, and it is said."""
+        places = [place for file in self._files for place in (file.parent, Path(os.path.realpath(file)).parent)]
+        folders = {place for place in places if os.path.isdir(place) and os.access(place, os.R_OK)}
         if not folders:
             return
         try:

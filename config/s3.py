@@ -118,6 +118,15 @@ class S3(Section):
             "proxy, whatever they say.",
         ),
     ] = None
+    allow_unconditional_writes: Annotated[
+        bool,
+        Setting(
+            "remote.s3.allow.unconditional.writes",
+            Switch(),
+            "Use a server that rejects conditional writes (If-None-Match, If-Match). Two instances that write to one "
+            "prefix may then overwrite each other's metadata. Watch mode always requires conditional writes.",
+        ),
+    ] = False
     sse: Sse = Sse()
     storage_class: StorageClass = StorageClass()
 

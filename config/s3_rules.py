@@ -40,11 +40,12 @@ def _of_encryption(s3: S3) -> Iterator[Problem]:
     if sse.kms_key_id is not None and sse.mode not in KMS:
         why = f"only with remote.s3.sse.mode={' or '.join(KMS)}"
         yield Problem("remote.s3.sse.kms.key.id", quoted(sse.kms_key_id), why)
-    if sse.mode == CUSTOMER and s3.endpoint is not None and _in_the_clear(s3.endpoint):
+    if sse.mode == CUSTOMER and s3.endpoint is not None and is_cleartext(s3.endpoint):
         why = "the key of remote.s3.sse.mode=customer would cross the network readable with each request: use https"
         yield Problem("remote.s3.endpoint", quoted(s3.endpoint), why)
 
 
-def _in_the_clear(endpoint: str) -> bool:
+def is_cleartext(endpoint: str) -> bool:
+    """Whether requests to *endpoint* leave this machine unencrypted."""
     url = urlsplit(endpoint)
     return url.scheme == "http" and not HostPort(url.hostname or "", _HTTP_PORT).is_loopback

@@ -11,6 +11,7 @@ __all__ = [
     "BucketFull",
     "BucketMissing",
     "ClaimLost",
+    "ConditionalWritesRejected",
     "Damaged",
     "EpochTaken",
     "KeyMissing",
@@ -27,8 +28,9 @@ __all__ = [
 class NotFound(TierdError):
     """No object has this key (or no upload this id)."""
 
-    def __init__(self, key: str) -> None:
-        super().__init__(f"{key}: no such object in the bucket")
+    def __init__(self, key: str, response: str = "") -> None:
+        """*response* is the server's error code and message, if there is one."""
+        super().__init__(f"{key}: no such object in the bucket" + (f" ({response})" if response else ""))
         self.key = key
 
 
@@ -79,7 +81,7 @@ class KeyMissing(RemoteUnavailable):
 
 
 class BucketFull(RemoteUnavailable):
-    """No room left in the bucket (`file:` on a full disk); goes on when there is."""
+    """The bucket is at its quota, or its disk is full. Writes succeed again once there is space; deletes still work."""
 
 
 class Damaged(RemoteUnavailable):
@@ -96,6 +98,17 @@ class EpochTaken(TierdError):
     def __init__(self, epoch: int, detail: str) -> None:
         super().__init__(f"epoch {epoch} is taken: {detail}")
         self.epoch = epoch
+
+
+class ConditionalWritesRejected(StartRefused):
+    """The server rejects conditional writes, and the operator has not allowed tierd to run without them."""
+
+    def __init__(self, bucket: str, headers: str) -> None:
+        super().__init__(
+            f"the server of bucket {bucket} rejects conditional writes (PUT with {headers}), which tierd uses to keep"
+            " two instances from writing to one prefix. If only one instance will ever write there, set"
+            " remote.s3.allow.unconditional.writes=true"
+        )
 
 
 class WrongBucket(StartRefused):

@@ -42,6 +42,8 @@ class BucketFacts:
     rules: tuple[Rule, ...] | None = None
     unread: tuple[str, ...] = ()
     """Permissions that are missing to know more."""
+    expires_uploads: bool = False
+    """The server removes abandoned multipart uploads without a lifecycle rule. MinIO does, and rejects such a rule."""
 
 
 @runtime_checkable
@@ -61,7 +63,7 @@ def facts_of(store: ObjectStore) -> BucketFacts | None:
 
 def warnings(facts: BucketFacts, prefix: str) -> list[str]:
     """What the owner of the bucket should know, in sentences; *prefix* is that of tierd's keys."""
-    return [*traps(facts, prefix), *_of_uploads(facts, prefix), *_of_versions(facts), *_unread(facts.unread)]
+    return [*traps(facts, prefix), *_of_uploads(facts, prefix), *_of_versions(facts, prefix), *_unread(facts.unread)]
 
 
 def traps(facts: BucketFacts, prefix: str) -> Iterator[str]:
@@ -80,7 +82,9 @@ def traps(facts: BucketFacts, prefix: str) -> Iterator[str]:
 
 
 def _of_uploads(facts: BucketFacts, prefix: str) -> Iterator[str]:
-    if facts.rules is not None and not any(_covers(rule, prefix) and rule.aborts_uploads for rule in facts.rules):
+    if facts.rules is None or facts.expires_uploads:
+        return
+    if not any(_covers(rule, prefix) and rule.aborts_uploads for rule in facts.rules):
         yield (
             "no lifecycle rule has AbortIncompleteMultipartUpload: parts of uploads that a crash leaves are paid for "
             "until the next sweep"
@@ -91,9 +95,9 @@ def _covers(rule: Rule, prefix: str) -> bool:
     return not rule.tagged and prefix.startswith(rule.prefix)
 
 
-def _of_versions(facts: BucketFacts) -> Iterator[str]:
+def _of_versions(facts: BucketFacts, prefix: str) -> Iterator[str]:
     if facts.versioning in ("Enabled", "Suspended"):
-        ends = facts.rules is not None and any(rule.old_versions_go for rule in facts.rules)
+        ends = any(_covers(rule, prefix) and rule.old_versions_go for rule in facts.rules or ())
         yield f"versioning is {facts.versioning.lower()}: what is deleted or replaced stays as an old version, " + (
             "until a lifecycle rule or `tierd sweep --purge-versions` takes it away"
             if ends

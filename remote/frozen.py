@@ -32,6 +32,8 @@ class Thawing:
 
     state: Thaw
     storage_class: str
+    deep_tier: bool = False
+    """It is in the Deep Archive Access tier of Intelligent-Tiering."""
 
 
 @runtime_checkable

@@ -12,7 +12,7 @@ from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
 from tierd.remote.crc import crc32c
 from tierd.remote.documents import Document, Id, NewerFormat, OnRotten
-from tierd.remote.errors import ClaimLost, NotFound, PreconditionFailed
+from tierd.remote.errors import ClaimLost, NotFound, PreconditionFailed, RemoteUnavailable
 from tierd.remote.keys import HeadKey, Keys
 from tierd.remote.manifest import EpochStart
 from tierd.remote.pages import HeadEntry, Page, by_page, fold, parse_page
@@ -153,8 +153,9 @@ def update_head(
     """
     key = keys.head(topic, topic_id, partition)
     stored, etag = known, None if known is None else known.etag
+    refused_etags: set[str | None] = set()
     for attempt in range(_TRIES):
-        if known is None or attempt:
+        if known is None or not known.etag or attempt:
             head, etag = load_head(store, keys, key, on_rotten)
             stored = _stored(head, etag)
         new = change(stored.head if stored else None)
@@ -167,8 +168,11 @@ def update_head(
         try:
             info = HEAD.put(store, key, newest, if_none_match=etag is None, if_match=etag)
         except PreconditionFailed:
+            refused_etags.add(etag)
             continue
         return StoredHead(new, info.etag)
+    if len(refused_etags) == 1:  # the head has not changed, so there is no evidence of another writer
+        raise RemoteUnavailable(f"{key}: the server keeps refusing a conditional write although the ETag is unchanged")
     raise ClaimLost(f"{key}: somebody else keeps writing it")
 
 

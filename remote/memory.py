@@ -128,7 +128,7 @@ class MemoryStore:
     def get(self, key: str, start: int | None = None, stop: int | None = None, *, if_match: str | None = None) -> bytes:
         self.before("get", key)
         found = self._find(key)
-        if if_match is not None and found.info.etag != if_match:
+        if if_match and found.info.etag != if_match:
             raise PreconditionFailed(key, f"the object does not have ETag {if_match}")
         if start is not None and start >= found.info.size:
             raise RequestRefused(key, "InvalidRange", f"byte {start} of {found.info.size}")

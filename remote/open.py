@@ -15,6 +15,9 @@ from tierd.remote.meter import Meter
 from tierd.remote.metered import MeteredStore
 from tierd.remote.store import ObjectStore
 
+_DIRECTORY_BUCKET = "--x-s3"
+"""The suffix that AWS reserves for the names of directory buckets (S3 Express One Zone)."""
+
 
 @dataclass(frozen=True, slots=True)
 class Location:
@@ -79,16 +82,24 @@ def open_store(
     limits: Limits | None = None,
 ) -> Bucket:
     """Without *limits* those of the settings. Nothing is asked of the bucket yet; the first request shows whether it
-    answers. Raises Usage for a bad URL."""
+    answers. An S3 store probes the server before its first write. Raises Usage for a bad URL."""
     location = parse_location(url)
     limits = limits or limits_of(settings, clock)
+    keys = Keys(location.prefix)
     store: ObjectStore
     if location.scheme == "file":
         store = FileStore(Path(location.bucket), disk=disk, clock=clock)
         if meter is not None or limits.any:
             store = MeteredStore(store, meter or Meter(), limits)
     else:
-        from tierd.remote.s3 import S3Options, S3Store  # boto3: a third of a second, for those who need it
+        from tierd.remote.probe import Prober  # boto3: a third of a second, for those who need it
+        from tierd.remote.s3 import S3Options, S3Store
 
+        if location.bucket.endswith(_DIRECTORY_BUCKET):
+            raise Usage(
+                f"{url} is an S3 directory bucket, whose listings are unsorted and lack StartAfter: use a general"
+                " purpose bucket"
+            )
         store = S3Store(location.bucket, S3Options.of(settings), clock=clock, meter=meter, limits=limits)
-    return Bucket(store, Keys(location.prefix), url)
+        store.prober = Prober(store, keys.own_folder, clock)
+    return Bucket(store, keys, url)

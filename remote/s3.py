@@ -1,13 +1,14 @@
 """S3 as the bucket, by boto3. Retries, checksums and error classes are tierd's own: botocore's take twice the CPU.
 
-What a server lacks (`S3Features`, found by `probe`) is left out of requests; the defaults are those of AWS.
+Writes are sent in the form that the capability probe selected (`S3Features`). Reads cannot depend on the probe,
+which writes, so they stop using an optional header once the server has refused it.
 """
 
 import os
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import replace
 from datetime import datetime
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -16,8 +17,10 @@ from botocore.exceptions import ClientError
 from typing_extensions import Buffer
 
 from tierd.base.clock import Clock
-from tierd.remote import crc, s3_delete, s3_facts, s3_frozen, s3_versions
-from tierd.remote.errors import AccessRefused, Damaged, NotFound, PreconditionFailed, RequestRefused
+from tierd.base.errors import TierdError
+from tierd.config.s3 import CUSTOMER
+from tierd.remote import crc, s3_delete, s3_facts, s3_frozen, s3_put, s3_versions
+from tierd.remote.errors import AccessRefused, Damaged, NotFound, PreconditionFailed, RemoteUnavailable, RequestRefused
 from tierd.remote.facts import BucketFacts
 from tierd.remote.frozen import Cold, Thawing
 from tierd.remote.limits import Limits
@@ -25,9 +28,11 @@ from tierd.remote.meter import Meter
 from tierd.remote.ranges import http_range
 from tierd.remote.renewal import Renewal, files_of
 from tierd.remote.retry import Retrier, RetryPolicy
-from tierd.remote.s3_body import S3Body, body_of, size_of
+from tierd.remote.s3_body import S3Body, size_of
 from tierd.remote.s3_client import S3Options, http_headers, make_client
 from tierd.remote.s3_errors import MAPPED, mapped
+from tierd.remote.s3_features import S3Features
+from tierd.remote.s3_responses import check_response, etag_of, is_same_etag
 from tierd.remote.s3_upload import S3Upload
 from tierd.remote.server_clock import ServerClock
 from tierd.remote.store import PART_BYTES, PIECE_BYTES, DeleteOutcome, ObjectInfo, UploadInfo
@@ -37,21 +42,19 @@ from tierd.remote.watchdog import AGAIN_WITHIN, Watchdog, waited
 if TYPE_CHECKING:
     from mypy_boto3_s3 import S3Client
 
+    from tierd.remote.probe import Prober
+
 __all__ = ["S3Features", "S3Options", "S3Store"]
 
 T = TypeVar("T")
 _PARTIAL = 206
 _QUIET = "complete_multipart_upload"
 """Takes minutes, and sends blanks meanwhile."""
+_UPLOADS = ("put_object", "create_multipart_upload")
+_SSE_C_HINT = (
+    "; new AWS buckets refuse SSE-C until it is removed from their BlockedEncryptionTypes (PutBucketEncryption)"
+)
 NOTHING: Mapping[str, Any] = MappingProxyType({})
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class S3Features:
-    """What the server can do beyond the common ground."""
-
-    part_checksums: bool = True
-    """CRC-32C of multipart uploads: of each part, and of the whole object (FULL_OBJECT)."""
 
 
 class S3Store:
@@ -72,13 +75,20 @@ class S3Store:
         self.limits = limits or Limits(clock)
         self.limits.told.append(waited)
         self.features = features or S3Features()
+        self.prober: Prober | None = None
+        """If set, it selects `features` before the first write that depends on them."""
+        self.is_minio = False
+        """Known after the first successful response."""
+        self._checksum_mode = True
+        self._conditional_reads: bool | None = None
+        """Whether GET works with If-Match; None until a response has shown it."""
         self.requests: Counter[str] = Counter()
         """Requests sent, retries included, by S3's name of the operation."""
         self._options = options
         self.client: S3Client = make_client(options)
         self.bucket = bucket
         self._clock = ServerClock(clock)
-        self._retrier = Retrier(policy or RetryPolicy(limit_ms=AGAIN_WITHIN * options.timeout_ms), clock)
+        self.retrier = Retrier(policy or RetryPolicy(limit_ms=AGAIN_WITHIN * options.timeout_ms), clock)
         self._watchdog = Watchdog(clock, options.timeout_ms)
         self._counting = threading.Lock()
         self._renewal = Renewal(files_of(options, os.environ), self.renew, clock=clock)
@@ -94,40 +104,10 @@ class S3Store:
         if_none_match: bool = False,
         if_match: str | None = None,
     ) -> ObjectInfo:
-        view = memoryview(data)
-        conditions: dict[str, Any] = {"IfNoneMatch": "*"} if if_none_match else {}
-        if if_match is not None:
-            conditions["IfMatch"] = if_match
-
-        def send(failures: int) -> ObjectInfo:
-            try:
-                answer = self.call(
-                    key,
-                    self.client.put_object,
-                    Key=key,
-                    Body=body_of(view, self.limits),
-                    ChecksumCRC32C=crc.to_header(crc32c),
-                    Metadata=dict(metadata or {}),
-                    **conditions,
-                )
-            except (PreconditionFailed, NotFound) as refused:
-                return self._ours(key, view, refused, failures)
-            return self.stored(key, answer, view.nbytes, crc32c, metadata)
-
-        return self._retrier.run(send)
-
-    def _ours(self, key: str, body: memoryview, refused: PreconditionFailed | NotFound, failures: int) -> ObjectInfo:
-        """A condition failed: after a failed try the object in the way may be ours, its answer lost."""
-        if failures:
-            try:
-                info, there = self.get_with_info(key)
-            except NotFound:
-                raise refused from None
-            if there == body:
-                return info
-        if isinstance(refused, NotFound):  # how AWS answers If-Match on a missing key
-            raise PreconditionFailed(key, "the object is not there") from refused
-        raise refused
+        if self.prober is not None:
+            self.prober.prepare_put(conditional=if_none_match or if_match is not None)
+        request = s3_put.PutRequest(key, memoryview(data), crc32c, metadata or {}, if_none_match, if_match)
+        return s3_put.put(self, request, self.features, allow_unconditional=self._options.allow_unconditional_writes)
 
     def stored(
         self, key: str, answer: Mapping[str, Any], size: int, crc32c: int, metadata: Mapping[str, str] | None
@@ -139,7 +119,7 @@ class S3Store:
         return ObjectInfo(
             key=key,
             size=size,
-            etag=answer["ETag"],
+            etag=etag_of(answer),
             modified_ms=self._clock.now_ms() or 0,
             crc32c=said,
             metadata={name.lower(): value for name, value in (metadata or {}).items()},
@@ -148,17 +128,23 @@ class S3Store:
     def begin_upload(
         self, key: str, metadata: Mapping[str, str] | None = None, *, part_bytes: int = PART_BYTES
     ) -> S3Upload:
+        if self.prober is not None and not self.prober.prepare_upload():
+            return self.create_upload(key, metadata, replace(self.features, part_checksums=False))
+        return self.create_upload(key, metadata, self.features)
+
+    def create_upload(self, key: str, metadata: Mapping[str, str] | None, features: S3Features) -> S3Upload:
+        """Begin a multipart upload in the checksum mode of *features*."""
         checksums: dict[str, Any] = {}
-        if self.features.part_checksums:
+        if features.part_checksums:
             checksums = {"ChecksumAlgorithm": "CRC32C", "ChecksumType": "FULL_OBJECT"}
 
         def send(failures: int) -> S3Upload:
             answer = self.call(
                 key, self.client.create_multipart_upload, Key=key, Metadata=dict(metadata or {}), **checksums
             )
-            return S3Upload(self, self._retrier, key, answer["UploadId"], metadata)
+            return S3Upload(self, self.retrier, key, answer["UploadId"], metadata, features)
 
-        return self._retrier.run(send)
+        return self.retrier.run(send)
 
     def get(self, key: str, start: int | None = None, stop: int | None = None, *, if_match: str | None = None) -> bytes:
         wanted = _wanted(start, stop, if_match)
@@ -168,7 +154,7 @@ class S3Store:
             _held_to_range(key, wanted, answer)
             return body
 
-        return self._retrier.run(send)
+        return self.retrier.run(send)
 
     def pieces(
         self, key: str, start: int, stop: int, use: Callable[[Iterator[bytes]], T], *, if_match: str | None = None
@@ -176,24 +162,24 @@ class S3Store:
         wanted = _wanted(start, stop, if_match)
 
         def send(failures: int) -> T:
-            answer = self.call(key, self.client.get_object, Key=key, **wanted)
+            answer = self._get_object(key, wanted)
             with answer["Body"] as stream:
                 _held_to_range(key, wanted, answer)
                 self._meter.received("get_object", key, answer["ContentLength"])
                 return use(_pieces(key, stream, answer["ContentLength"], self._watchdog, self.limits))
 
-        return self._retrier.run(send)
+        return self.retrier.run(send)
 
     def get_with_info(self, key: str) -> tuple[ObjectInfo, bytes]:
         def send(failures: int) -> tuple[ObjectInfo, bytes]:
             answer, body = self._get(key, {})
             return _info(key, answer), body
 
-        return self._retrier.run(send)
+        return self.retrier.run(send)
 
     def _get(self, key: str, wanted: Mapping[str, Any]) -> tuple[Mapping[str, Any], bytes]:
         """One try: the answer and its whole body, held against length and (of a whole object) checksum."""
-        answer = self.call(key, self.client.get_object, Key=key, **wanted)
+        answer = self._get_object(key, wanted)
         try:
             with answer["Body"] as stream:
                 body = self._body(key, stream, answer["ContentLength"])
@@ -207,6 +193,40 @@ class S3Store:
             raise Damaged(f"{key}: the bytes that came do not have the stored CRC-32C")
         return answer, body
 
+    def _get_object(self, key: str, wanted: Mapping[str, Any]) -> Any:
+        """One GET. If the server refuses If-Match even for the right ETag, the ETag is compared here instead."""
+        etag = wanted.get("IfMatch")
+        if etag is None:
+            return self._read(key, self.client.get_object, wanted)
+        if self._conditional_reads is not False:
+            try:
+                answer = self._read(key, self.client.get_object, wanted)
+            except (PreconditionFailed, RequestRefused):
+                if self._conditional_reads:
+                    raise
+            else:
+                self._conditional_reads = True
+                return answer
+        unconditional = {name: value for name, value in wanted.items() if name != "IfMatch"}
+        answer = self._read(key, self.client.get_object, unconditional)
+        if etag_of(answer) and not is_same_etag(etag_of(answer), etag):
+            answer["Body"].close()
+            raise PreconditionFailed(key, f"the object does not have ETag {etag}")
+        self._conditional_reads = False
+        return answer
+
+    def _read(self, key: str, method: Callable[..., Any], params: Mapping[str, Any]) -> Any:
+        """One GET or HEAD that requests the stored checksum, unless the server refuses that header."""
+        if not self._checksum_mode:
+            return self.call(key, method, Key=key, **params)
+        try:
+            return self.call(key, method, Key=key, ChecksumMode="ENABLED", **params)
+        except RequestRefused as error:
+            if "checksum" not in error.message.lower():
+                raise
+        self._checksum_mode = False
+        return self.call(key, method, Key=key, **params)
+
     def _body(self, key: str, stream: Any, length: int) -> bytes:
         if self.limits.downloads_limited:
             return b"".join(_pieces(key, stream, length, self._watchdog, self.limits))
@@ -215,10 +235,28 @@ class S3Store:
         return body
 
     def head(self, key: str) -> ObjectInfo:
-        def send(failures: int) -> ObjectInfo:
-            return _info(key, self.call(key, self.client.head_object, Key=key, ChecksumMode="ENABLED"))
+        return _info(key, self.head_object(key))
 
-        return self._retrier.run(send)
+    def head_object(self, key: str) -> Mapping[str, Any]:
+        """The response to HEAD, with retries. Raises NotFound only if the server reports NoSuchKey.
+
+        An error response to HEAD has no body. A 404 may come from a proxy or mean a missing bucket, and a 400 or 403
+        has many causes. A GET of one byte retrieves the real error.
+        """
+
+        def send(failures: int) -> Mapping[str, Any]:
+            try:
+                answer: Mapping[str, Any] = self._read(key, self.client.head_object, {})
+            except (NotFound, AccessRefused, RequestRefused) as error:
+                try:
+                    self._read(key, self.client.get_object, {"Range": "bytes=0-0"})["Body"].close()
+                except RequestRefused:  # an empty or archived object, or the same refusal
+                    if not isinstance(error, NotFound):
+                        raise error from None
+                raise RemoteUnavailable(f"{key}: HEAD failed although the object exists: {error.__cause__}") from error
+            return answer
+
+        return self.retrier.run(send)
 
     def list(self, prefix: str, start_after: str | None = None) -> Iterator[ObjectInfo]:
         after: dict[str, Any] = {} if start_after is None else {"StartAfter": start_after}
@@ -227,7 +265,7 @@ class S3Store:
                 yield ObjectInfo(
                     key=found["Key"],
                     size=found["Size"],
-                    etag=found["ETag"],
+                    etag=etag_of(found),
                     modified_ms=_ms(found["LastModified"]),
                 )
 
@@ -246,7 +284,7 @@ class S3Store:
             more = {**wanted, "ContinuationToken": page["NextContinuationToken"]}
 
     def delete(self, keys: Sequence[str]) -> tuple[DeleteOutcome, ...]:
-        return s3_delete.delete(self, self._retrier, keys)
+        return s3_delete.delete(self, self.retrier, keys)
 
     def facts(self) -> BucketFacts:
         """See `facts.FactStore`."""
@@ -260,7 +298,7 @@ class S3Store:
         return s3_versions.list_versions(self, prefix)
 
     def delete_versions(self, targets: Sequence[tuple[str, str]]) -> tuple[DeleteOutcome, ...]:
-        return s3_delete.delete_versions(self, self._retrier, targets)
+        return s3_delete.delete_versions(self, self.retrier, targets)
 
     def list_cold(self, prefix: str) -> Iterator[Cold]:
         """See `frozen.FreezingStore`, as of the next two."""
@@ -273,6 +311,12 @@ class S3Store:
         s3_frozen.thaw(self, key, storage_class, days, tier)
 
     def list_uploads(self, prefix: str) -> Iterator[UploadInfo]:
+        uploads = tuple(self._list_uploads(prefix))
+        if not uploads and prefix and self.is_minio:  # MinIO takes a prefix for a complete key
+            uploads = tuple(upload for upload in self._list_uploads("") if upload.key.startswith(prefix))
+        yield from uploads
+
+    def _list_uploads(self, prefix: str) -> Iterator[UploadInfo]:
         more: dict[str, Any] = {}
         while True:
             page = self.retried(prefix, self.client.list_multipart_uploads, Prefix=prefix, **more)
@@ -280,7 +324,7 @@ class S3Store:
                 yield UploadInfo(found["Key"], found["UploadId"], _ms(found["Initiated"]))
             if not page.get("IsTruncated"):
                 return
-            more = {"KeyMarker": page["NextKeyMarker"], "UploadIdMarker": page["NextUploadIdMarker"]}
+            more = {"KeyMarker": page["NextKeyMarker"], "UploadIdMarker": page.get("NextUploadIdMarker", "")}
 
     def abort_upload(self, key: str, upload_id: str) -> None:
         try:
@@ -301,13 +345,13 @@ class S3Store:
     def close(self) -> None:
         self._renewal.close()
         self.limits.close()
-        self._retrier.close()
+        self.retrier.close()
         self._watchdog.close()
         self.client.close()
 
     def retried(self, key: str, method: Callable[..., Any], **params: Any) -> Any:
         """`call` with retries, for requests that may simply be sent again."""
-        return self._retrier.run(lambda failures: self.call(key, method, **params))
+        return self.retrier.run(lambda failures: self.call(key, method, **params))
 
     def call(self, key: str, method: Callable[..., Any], **params: Any) -> Any:
         """One request, one try: counted, its `Date` noted, its errors mapped.
@@ -321,6 +365,8 @@ class S3Store:
             except AccessRefused as error:
                 look = self._renewal.look if error.denied else self._renewal.refused
                 if not look() and self.client is used:
+                    if error.denied and self._options.sse == CUSTOMER and method.__name__ in _UPLOADS:
+                        error.args = (f"{error}{_SSE_C_HINT}",)
                     raise
             if isinstance(body := params.get("Body"), S3Body):
                 body.seek(0)
@@ -339,18 +385,25 @@ class S3Store:
         except ClientError as error:
             self._clock.saw(http_headers(error.response).get("date"))
             raise mapped(key, error) from error
-        except MAPPED as error:
+        except TierdError:
+            raise
+        except Exception as error:  # botocore's parsers and credential providers also raise built-in exceptions
             raise mapped(key, error) from error
-        self._clock.saw(http_headers(answer).get("date"))
+        check_response(key, operation, answer)
+        headers = http_headers(answer)
+        self._clock.saw(headers.get("date"))
+        self.is_minio = headers.get("server", "").startswith("MinIO")
         return answer
 
 
 def _info(key: str, answer: Mapping[str, Any]) -> ObjectInfo:
+    if "LastModified" not in answer:
+        raise RemoteUnavailable(f"{key}: the response has no Last-Modified header; check the endpoint and any proxy")
     checksum = answer.get("ChecksumCRC32C") or http_headers(answer).get("x-amz-checksum-crc32c")
     return ObjectInfo(
         key=key,
         size=answer["ContentLength"],
-        etag=answer["ETag"],
+        etag=etag_of(answer),
         modified_ms=_ms(answer["LastModified"]),
         crc32c=crc.from_header(checksum),
         metadata={name.lower(): value for name, value in answer.get("Metadata", {}).items()},
@@ -358,7 +411,7 @@ def _info(key: str, answer: Mapping[str, Any]) -> ObjectInfo:
 
 
 def _wanted(start: int | None, stop: int | None, if_match: str | None) -> dict[str, Any]:
-    wanted: dict[str, Any] = {} if if_match is None else {"IfMatch": if_match}
+    wanted: dict[str, Any] = {"IfMatch": if_match} if if_match else {}
     span = http_range(start, stop)
     if span is not None:
         wanted["Range"] = span

@@ -7,6 +7,7 @@ from datetime import datetime
 from email.utils import parsedate_to_datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
+from urllib.parse import urlsplit
 
 import boto3
 import botocore.exceptions
@@ -16,8 +17,10 @@ from botocore.config import Config
 
 from tierd.base.errors import Usage
 from tierd.config.model import Remote
-from tierd.config.s3 import NONE
+from tierd.config.s3 import CUSTOMER, NONE
+from tierd.config.s3_rules import is_cleartext
 from tierd.remote.s3_asked import Asked
+from tierd.remote.s3_checksums import replace_checksum_with_md5
 from tierd.remote.s3_connections import use_ours
 
 if TYPE_CHECKING:
@@ -26,6 +29,7 @@ if TYPE_CHECKING:
 _CONNECT_TIMEOUT_S = 5.0
 _DEFAULT_REGION = "us-east-1"
 _SPARE_CONNECTIONS = 8
+_CHECKSUM_MODE = "tierd_checksum_mode"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,6 +56,7 @@ class S3Options:
     """Storage class by kind of object: log, indexes, manifest, documents."""
     connections: int = 32
     """Kept open at most; more requests than that at a time open and close their own."""
+    allow_unconditional_writes: bool = False
 
     @classmethod
     def of(cls, remote: Remote) -> "S3Options":
@@ -75,6 +80,7 @@ class S3Options:
             classes={kind: name for kind, name in s3.storage_class if name is not None},
             timeout_ms=remote.request_timeout_ms,
             connections=2 * remote.copy_threads + remote.read_threads + _SPARE_CONNECTIONS,
+            allow_unconditional_writes=s3.allow_unconditional_writes,
         )
 
 
@@ -113,10 +119,17 @@ def make_client(options: S3Options) -> "S3Client":
             verify=None if options.ca_bundle is None else str(options.ca_bundle),
             config=config,
         )
-    except (botocore.exceptions.BotoCoreError, ValueError) as error:
+    except (botocore.exceptions.BotoCoreError, OSError, ValueError) as error:
         raise Usage(f"remote.s3: {error}") from error
+    if options.sse == CUSTOMER and is_cleartext(client.meta.endpoint_url):  # also from AWS_ENDPOINT_URL or a profile
+        raise Usage(
+            f"the endpoint http://{urlsplit(client.meta.endpoint_url).hostname} is not encrypted, and"
+            " remote.s3.sse.mode=customer sends the key with each request: use https"
+        )
     use_ours(client)
+    client.meta.events.register("before-parameter-build.s3.GetObject", _take_checksum_mode)
     client.meta.events.register("before-call.s3.GetObject", _ask_for_checksum)
+    client.meta.events.register("before-sign.s3.DeleteObjects", replace_checksum_with_md5)
     client.meta.events.register("provide-client-params.s3", asked)
     return client
 
@@ -143,9 +156,14 @@ def _proxies(proxy: str | None) -> dict[str, str] | None:
     return {} if proxy == "none" else {"http": proxy, "https": proxy}
 
 
-def _ask_for_checksum(params: dict[str, Any], **_: object) -> None:
-    """Have the server send the stored checksum without botocore acting on it; `S3Store` compares it itself."""
-    params["headers"]["x-amz-checksum-mode"] = "ENABLED"
+def _take_checksum_mode(params: dict[str, Any], context: dict[str, Any], **_: object) -> None:
+    """Hide ChecksumMode from botocore, which would validate the body itself. `S3Store` compares the checksum."""
+    context[_CHECKSUM_MODE] = params.pop("ChecksumMode", None)
+
+
+def _ask_for_checksum(params: dict[str, Any], context: dict[str, Any], **_: object) -> None:
+    if context[_CHECKSUM_MODE] is not None:
+        params["headers"]["x-amz-checksum-mode"] = context[_CHECKSUM_MODE]
 
 
 def http_headers(answer: Mapping[str, Any]) -> Mapping[str, str]:

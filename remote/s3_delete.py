@@ -6,15 +6,15 @@ from typing import TYPE_CHECKING, Any
 
 from tierd.base.errors import TierdError
 from tierd.remote.errors import AccessRefused, NotFound, RemoteUnavailable, RequestRefused
+from tierd.remote.failures import printable
 from tierd.remote.retry import Retrier
-from tierd.remote.s3_errors import is_transient
+from tierd.remote.s3_errors import NOT_FOUND, is_transient
 from tierd.remote.store import DeleteOutcome
 
 if TYPE_CHECKING:
     from tierd.remote.s3 import S3Store
 
 _BATCH = 1000
-_NO_BATCHES = frozenset({"NotImplemented", "MethodNotAllowed", "501", "405"})
 _ASKED = 3
 """Of so many keys that a batch must not delete it is asked until when they are locked."""
 
@@ -46,10 +46,8 @@ def _batch(store: "S3Store", retrier: Retrier, targets: Sequence[Target]) -> dic
         if not error.denied:
             raise
         return dict.fromkeys(targets, str(error))
-    except RequestRefused as error:
-        if error.code not in _NO_BATCHES:
-            raise
-    return {one: why for one in targets if (why := _one(store, one)) is not None}
+    except RequestRefused:  # servers without DeleteObjects refuse it with various codes
+        return {one: why for one in targets if (why := _one(store, one)) is not None}
 
 
 def _send(store: "S3Store", targets: Sequence[Target]) -> dict[Target, str]:
@@ -57,11 +55,12 @@ def _send(store: "S3Store", targets: Sequence[Target]) -> dict[Target, str]:
     answer = store.call(targets[0][0], store.client.delete_objects, Delete={"Objects": objects, "Quiet": True})
     refused = {}
     for error in answer.get("Errors", ()):
-        code, text = error.get("Code", "?"), f"{error.get('Code', '?')}: {error.get('Message', '')}"
-        if is_transient(code):
-            raise RemoteUnavailable(f"{error['Key']}: {text}")
-        if code not in ("NoSuchKey", "NoSuchVersion"):
-            refused[error["Key"], error.get("VersionId")] = text
+        code, text = error.get("Code", "?"), printable(f"{error.get('Code', '?')}: {error.get('Message', '')}")
+        key = error.get("Key")
+        if key is None or is_transient(code):
+            raise RemoteUnavailable(f"{key or targets[0][0]}: {text}")
+        if code not in NOT_FOUND:
+            refused[key, error.get("VersionId")] = text
     return _as_asked(targets, refused)
 
 
@@ -80,7 +79,11 @@ def _one(store: "S3Store", target: Target) -> str | None:
         store.retried(key, store.client.delete_object, Key=key, **_version(version))
     except NotFound:
         return None
-    except (AccessRefused, RequestRefused) as error:
+    except AccessRefused as error:
+        if not error.denied:
+            raise
+        return str(error)
+    except RequestRefused as error:
         return str(error)
     return None
 

@@ -1,4 +1,4 @@
-"""What botocore raises, mapped once to what tierd does about it."""
+"""Maps botocore's exceptions to tierd's error classes. Each message has the server's error code and message."""
 
 import botocore.exceptions as boto
 import urllib3.exceptions
@@ -6,6 +6,7 @@ import urllib3.exceptions
 from tierd.base.errors import TierdError
 from tierd.remote.errors import (
     AccessRefused,
+    BucketFull,
     BucketMissing,
     Damaged,
     NotFound,
@@ -15,9 +16,16 @@ from tierd.remote.errors import (
     RequestRefused,
     Throttled,
 )
+from tierd.remote.failures import printable
 
 MAPPED = (boto.BotoCoreError, boto.ClientError, urllib3.exceptions.HTTPError, OSError)
-"""Every exception that a call or the reading of a body can raise."""
+"""The exceptions that reading a response body can raise."""
+
+NOT_CONFIGURED = frozenset(
+    {"NoSuchLifecycleConfiguration", "NoSuchObjectLockConfiguration", "ObjectLockConfigurationNotFoundError"}
+)
+"""Codes of the 404 responses that mean that the bucket has no such configuration."""
+NOT_FOUND = frozenset({"NoSuchKey", "NoSuchUpload", "NoSuchVersion"})
 
 _NO_ACCESS = frozenset(
     {
@@ -37,6 +45,11 @@ _DAMAGED = frozenset(
     {"BadDigest", "IncompleteBody", "InvalidDigest", "XAmzContentChecksumMismatch", "XAmzContentSHA256Mismatch"}
 )
 _LATER = frozenset({"RequestTimeout", "ConditionalRequestConflict", "OperationAborted", "InternalError"})
+_LATER_STATUSES = frozenset({408, 421, 425, 499})
+"""Transient client errors of HTTP itself, which proxies send."""
+_FULL = frozenset({"XMinioStorageFull", "InsufficientCapacity", "InsufficientStorage"})
+_B2_FULL = "storage cap exceeded"
+"""Backblaze B2 reports it in the message of an AccessDenied."""
 _NO_CREDENTIALS = (
     boto.NoCredentialsError,
     boto.PartialCredentialsError,
@@ -48,14 +61,18 @@ _NO_CREDENTIALS = (
 
 
 def mapped(key: str, error: Exception) -> TierdError:
-    """The error to raise instead of *error* (one of MAPPED)."""
+    """The error to raise instead of *error*, which may be any exception that botocore raised."""
     if isinstance(error, boto.ClientError):
         return _answer(key, error)
-    if isinstance(error, _NO_CREDENTIALS):
-        return AccessRefused(f"{key}: {error}")
+    text = printable(str(error))
+    expired = isinstance(error, RuntimeError) and "credentials" in text.lower()  # botocore has no class for it
+    if expired or isinstance(error, _NO_CREDENTIALS):
+        return AccessRefused(f"{key}: {text}")
     if isinstance(error, boto.ParamValidationError):
-        return RequestRefused(key, "ParamValidation", str(error))
-    return RemoteUnavailable(f"{key}: {error}")
+        return RequestRefused(key, "ParamValidation", text)
+    return RemoteUnavailable(
+        f"{key}: {text}" if isinstance(error, MAPPED) else f"{key}: {type(error).__name__}: {text}"
+    )
 
 
 def is_transient(code: str) -> bool:
@@ -65,20 +82,32 @@ def is_transient(code: str) -> bool:
 
 def _answer(key: str, error: boto.ClientError) -> TierdError:
     facts = error.response.get("Error", {})
-    code = facts.get("Code", "?")
     status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0)
-    message = facts.get("Message") or f"HTTP {status}"
+    code = printable(facts.get("Code") or str(status))
+    message = printable(facts.get("Message") or f"HTTP {status}")
+    if code in NOT_FOUND or (code == "404" and error.operation_name == "HeadObject"):
+        return NotFound(key, f"{code}: {message}")  # a HEAD response has no body; `S3Store.head` confirms it
+    if _is_full(code, message, status):
+        return BucketFull(f"{key}: {code}: {message}; raise the bucket's quota or free space in it")
     return _by_code(key, code, message) or _by_status(key, code, message, status)
 
 
+def _is_full(code: str, message: str, status: int) -> bool:
+    if status == 429:  # a request rate quota
+        return False
+    return status == 507 or code in _FULL or "quota" in code.lower() or _B2_FULL in message.lower()
+
+
 def _by_code(key: str, code: str, message: str) -> TierdError | None:
+    text = f"{key}: {code}: {message}"
     if code == "NoSuchBucket":
-        return BucketMissing(f"{key}: the bucket does not exist: create it, or correct the URL")
+        return BucketMissing(f"{text}; the bucket does not exist: create it, or correct the URL")
     if code == "InvalidObjectState":
         return ObjectArchived(key, code, f"{message}; `tierd restore --thaw` has it thawed")
-    if code in ("PreconditionFailed", "412"):
-        return PreconditionFailed(key, f"the condition does not hold: {message}")
-    text = f"{key}: {code}: {message}"
+    if code == "PreconditionFailed":
+        return PreconditionFailed(key, f"{code}: {message}")
+    if code in NOT_CONFIGURED:
+        return RequestRefused(key, code, message)
     if code in _NO_ACCESS:
         refused = AccessRefused(f"{text}; check credentials, permissions and the clock")
         refused.denied = code == "AccessDenied"
@@ -95,13 +124,13 @@ def _by_code(key: str, code: str, message: str) -> TierdError | None:
 def _by_status(key: str, code: str, message: str, status: int) -> TierdError:
     text = f"{key}: {code}: {message}"
     if status == 404:
-        return NotFound(key)
+        return RemoteUnavailable(f"{text}; this 404 does not report a missing object: check the endpoint and any proxy")
     if status == 412:
-        return PreconditionFailed(key, f"the condition does not hold: {message}")
+        return PreconditionFailed(key, f"{code}: {message}")
     if status in (401, 403) or code == _BARE_400:
         return AccessRefused(f"{text}; check credentials and permissions")
     if status in (429, 503):
         return Throttled(text)
-    if status >= 500 and status != 501:
+    if (status >= 500 and status != 501) or status in _LATER_STATUSES:
         return RemoteUnavailable(text)
     return RequestRefused(key, code, message)

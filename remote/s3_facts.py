@@ -3,15 +3,12 @@
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from botocore.exceptions import ClientError
-
 from tierd.remote.errors import AccessRefused, NotFound, RemoteUnavailable, RequestRefused
 from tierd.remote.facts import BucketFacts, Rule
+from tierd.remote.s3_errors import NOT_CONFIGURED
 
 if TYPE_CHECKING:
     from tierd.remote.s3 import S3Store
-
-_NONE_SET = frozenset({"NoSuchLifecycleConfiguration", "ObjectLockConfigurationNotFoundError"})
 
 
 def facts(store: "S3Store") -> BucketFacts:
@@ -26,6 +23,7 @@ def facts(store: "S3Store") -> BucketFacts:
         lock=None if lock is None else _retention(lock),
         rules=None if rules is None else tuple(map(_rule, _enabled(rules))),
         unread=tuple(unread),
+        expires_uploads=store.is_minio,
     )
 
 
@@ -40,10 +38,10 @@ def _ask(store: "S3Store", method: Any, permission: str, unread: list[str]) -> M
         return None
     except RemoteUnavailable:
         return None  # some servers answer 500 to what they do not know
-    except (RequestRefused, NotFound) as error:
-        cause = error.__cause__
-        code = cause.response.get("Error", {}).get("Code") if isinstance(cause, ClientError) else None
-        return {} if code in _NONE_SET else None
+    except RequestRefused as error:
+        return {} if error.code in NOT_CONFIGURED else None
+    except NotFound:
+        return None
     return answer
 
 

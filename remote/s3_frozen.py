@@ -26,14 +26,15 @@ def list_cold(store: "S3Store", prefix: str) -> Iterator[Cold]:
 
 
 def thawing(store: "S3Store", key: str) -> Thawing:
-    answer = store.retried(key, store.client.head_object, Key=key)
+    answer = store.head_object(key)
     storage_class = answer.get("StorageClass", "STANDARD")
     if storage_class not in FROZEN and "ArchiveStatus" not in answer:
         return Thawing(Thaw.READABLE, storage_class)
     said = answer.get("Restore", "")
     if 'ongoing-request="true"' in said:
         return Thawing(Thaw.UNDER_WAY, storage_class)
-    return Thawing(Thaw.READABLE if 'ongoing-request="false"' in said else Thaw.FROZEN, storage_class)
+    state = Thaw.READABLE if 'ongoing-request="false"' in said else Thaw.FROZEN
+    return Thawing(state, storage_class, deep_tier=answer.get("ArchiveStatus") == "DEEP_ARCHIVE_ACCESS")
 
 
 def thaw(store: "S3Store", key: str, storage_class: str, days: int, tier: str) -> None:

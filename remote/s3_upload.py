@@ -1,17 +1,20 @@
 """A multipart upload on S3: parts with their CRC-32C, and the CRC of the whole at the end where the server knows it."""
 
-import base64
-import hashlib
 import threading
 from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from typing_extensions import Buffer
 
+from tierd.base.errors import TierdError
 from tierd.remote import crc
 from tierd.remote.errors import NotFound, RequestRefused
 from tierd.remote.retry import Retrier
 from tierd.remote.s3_body import body_of
+from tierd.remote.s3_checksums import checksum_params
+from tierd.remote.s3_features import S3Features
 from tierd.remote.store import ObjectInfo
 
 if TYPE_CHECKING:
@@ -19,23 +22,32 @@ if TYPE_CHECKING:
 
 
 class S3Upload:
-    """See `store.Upload`."""
+    """See `store.Upload`. It keeps the checksum mode that it was created with, whatever the store selects later."""
 
     def __init__(
-        self, store: "S3Store", retrier: Retrier, key: str, upload_id: str, metadata: Mapping[str, str] | None
+        self,
+        store: "S3Store",
+        retrier: Retrier,
+        key: str,
+        upload_id: str,
+        metadata: Mapping[str, str] | None,
+        features: S3Features | None = None,
     ) -> None:
         self.key = key
         self.upload_id = upload_id
         self._store = store
         self._retrier = retrier
         self._metadata = metadata
+        self._features = features or store.features
         self._parts: dict[int, tuple[dict[str, Any], int, int]] = {}
         """Number -> (as the completion names it, CRC, size)."""
         self._lock = threading.Lock()
 
     def put_part(self, number: int, data: Buffer, *, crc32c: int) -> None:
         view = memoryview(data)
-        guard = self._guard(view, crc32c)
+        guard = checksum_params(
+            self.key, view, crc32c, send_crc=self._features.part_checksums, send_md5=self._features.part_md5
+        )
 
         def send(failures: int) -> Any:
             return self._store.call(
@@ -55,13 +67,6 @@ class S3Upload:
         with self._lock:
             self._parts[number] = (named, crc32c, view.nbytes)
 
-    def _guard(self, body: memoryview, crc32c: int) -> dict[str, str]:
-        """What lets the server see damage on the way. MD5 costs thirty times as much: only without CRC-32C."""
-        if self._store.features.part_checksums:
-            return {"ChecksumCRC32C": crc.to_header(crc32c)}
-        digest = hashlib.md5(body, usedforsecurity=False).digest()
-        return {"ContentMD5": base64.b64encode(digest).decode("ascii")}
-
     def complete(self) -> ObjectInfo:
         with self._lock:
             parts = [self._parts[number] for number in sorted(self._parts)]
@@ -70,7 +75,7 @@ class S3Upload:
         checksum = crc.combine_all((part_crc, size) for _, part_crc, size in parts)
         size = sum(part_size for _, _, part_size in parts)
         whole: dict[str, Any] = {}
-        if self._store.features.part_checksums:
+        if self._features.part_checksums:
             whole = {"ChecksumCRC32C": crc.to_header(checksum), "ChecksumType": "FULL_OBJECT"}
         try:
             answer = self._store.retried(
@@ -83,7 +88,11 @@ class S3Upload:
             )
         except NotFound:
             return self._completed_before(checksum, size)
-        return self._store.stored(self.key, answer, size, checksum, self._metadata)
+        info = self._store.stored(self.key, answer, size, checksum, self._metadata)
+        if not info.etag:  # Ceph RGW omits it here
+            with suppress(TierdError):  # the upload is complete; its ETag stays unknown
+                return replace(info, etag=self._completed_before(checksum, size).etag)
+        return info
 
     def _completed_before(self, checksum: int, size: int) -> ObjectInfo:
         """The upload is gone: completed by a try whose answer was lost, or aborted."""

@@ -28,7 +28,10 @@ class ObjectInfo:
     size: int
     """Bytes."""
     etag: str
-    """Opaque; changes whenever the content does. To be handed back as it is (`if_match`)."""
+    """Opaque; changes whenever the content does. To be handed back as it is (`if_match`).
+
+    "" means unknown. A read with `if_match=""` is unconditional; a write with it raises PreconditionFailed.
+    """
     modified_ms: int
     """When it was written, by the bucket's clock; whole seconds on S3."""
     crc32c: int | None = None
@@ -89,8 +92,8 @@ class ObjectStore(Protocol):
         """Store *data* whole; visible to every reader when it returns.
 
         *if_none_match*: only when the key is free. *if_match*: only when the object has this ETag (a missing one fails
-        too). Raises PreconditionFailed. When a retry of ours meets our own bytes (the first answer was lost),
-        that is success. Raises Damaged when the bytes do not have *crc32c*.
+        too, except on MinIO). Raises PreconditionFailed. When a retry of ours meets our own bytes (the first answer
+        was lost), that is success. Raises Damaged when the bytes do not have *crc32c*.
         """
 
     def begin_upload(

@@ -1,4 +1,4 @@
-"""The four stores that the contract is held against."""
+"""The stores that the contract tests run against."""
 
 import itertools
 from collections.abc import Iterator
@@ -6,39 +6,56 @@ from pathlib import Path
 
 import pytest
 
-from kit import weed
+from kit import ceph, weed
 from kit.clock import FakeClock
+from kit.minio import S3Server
 from tierd.base.clock import SystemClock
 from tierd.remote.file import FileStore
 from tierd.remote.memory import MemoryStore
 from tierd.remote.probe import probe
-from tierd.remote.s3 import S3Store
+from tierd.remote.s3 import S3Features, S3Store
 from tierd.remote.store import ObjectStore
 from tierd.storage.disk import PosixDisk
 
 _NUMBER = itertools.count(1)
+_FEATURES: dict[str, S3Features] = {}
 
 
 def s3_store(endpoint: str, key: str = weed.ACCESS_KEY, secret: str = weed.SECRET_KEY) -> S3Store:
-    """A store on a new bucket of its own, its features as the probe found them."""
+    """A store on a new bucket of its own."""
     options = weed.options(endpoint, access_key_id=key, secret_access_key=secret)
     store = S3Store(f"contract-{next(_NUMBER)}", options, clock=SystemClock())
     store.client.create_bucket(Bucket=store.bucket)
     return store
 
 
-@pytest.fixture(params=["memory", "file", "moto", pytest.param("weed", marks=pytest.mark.s3)])
+@pytest.fixture(scope="session")
+def ceph_server() -> Iterator[S3Server]:
+    if not ceph.is_installed():
+        pytest.skip("needs Ceph (radosgw, ceph-mon, ceph-osd)")
+    with ceph.running() as server:
+        yield server
+
+
+SERVERS = [
+    *(pytest.param(name, marks=pytest.mark.s3) for name in ("weed", "minio", "old_minio")),
+    pytest.param("ceph", marks=[pytest.mark.s3, pytest.mark.full, pytest.mark.extra]),
+]
+
+
+@pytest.fixture(params=["memory", "file", "moto", *SERVERS])
 def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[ObjectStore]:
+    """An empty store. An S3 store has the features that the probe selected for its server."""
     made: ObjectStore
     if request.param == "memory":
         made = MemoryStore(FakeClock())
     elif request.param == "file":
         made = FileStore(tmp_path / "bucket", disk=PosixDisk(), clock=SystemClock())
-    elif request.param == "moto":
-        made = s3_store(request.getfixturevalue("moto_endpoint"))
-        probe(made, "probe/")
     else:
-        made = s3_store(request.getfixturevalue("weed_server").endpoint)
-        probe(made, "probe/")
+        server = request.getfixturevalue("moto_endpoint" if request.param == "moto" else f"{request.param}_server")
+        made = s3_store(server if request.param == "moto" else server.endpoint)
+        if request.param not in _FEATURES:
+            probe(made, "probe/")
+        made.features = _FEATURES.setdefault(request.param, made.features)
     yield made
     made.close()

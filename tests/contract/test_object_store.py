@@ -122,9 +122,7 @@ class TestObjectStore:
             store.get("a")
         assert store.delete(["nowhere/at-all"])[0].refused is None
 
-    @pytest.mark.parametrize("store", ["memory", "file", pytest.param("weed", marks=pytest.mark.s3)], indirect=True)
     def test_wrong_checksum_is_not_stored(self, store: ObjectStore) -> None:
-        """Not asked of moto: it verifies no checksum."""
         with pytest.raises(Damaged):
             store.put("bad", b"hello", crc32c=1)
         with pytest.raises(NotFound):
@@ -142,9 +140,15 @@ class TestObjectStore:
         assert two.etag != one.etag
         with pytest.raises(PreconditionFailed):
             put(store, "head", b"three", if_match=one.etag)
-        with pytest.raises(PreconditionFailed):
-            put(store, "missing", b"x", if_match=one.etag)
         assert store.get("head") == b"two"
+
+    def test_compare_and_swap_of_a_missing_object(self, store: ObjectStore, request: pytest.FixtureRequest) -> None:
+        etag = put(store, "other", b"one").etag
+        if "minio" in request.node.name:  # it ignores If-Match on a missing key
+            assert put(store, "missing", b"x", if_match=etag).size == 1
+        else:
+            with pytest.raises(PreconditionFailed):
+                put(store, "missing", b"x", if_match=etag)
 
     def test_one_of_many_creators_wins(self, store: ObjectStore) -> None:
         results = race(RACERS, lambda n: put(store, "claim", b"run %d" % n, if_none_match=True))
@@ -174,6 +178,13 @@ class TestObjectStore:
         put(store, "k", b"abcdefghijk")
         with pytest.raises(PreconditionFailed):
             store.get("k", 2, 4, if_match=old.etag)
+
+    def test_an_empty_etag_is_unknown(self, store: ObjectStore) -> None:
+        put(store, "k", b"0123456789")
+        assert store.get("k", 2, 4, if_match="") == store.pieces("k", 2, 4, b"".join, if_match="") == b"23"
+        with pytest.raises(PreconditionFailed):
+            put(store, "k", b"other", if_match="")
+        assert store.get("k") == b"0123456789"
 
     def test_listing(self, store: ObjectStore) -> None:
         names = [f"p/t-x/0/{n:020d}-id.log" for n in (3, 1, 2)] + ["p/t-x/1/a", "p/other", "q"]
@@ -299,7 +310,8 @@ class TestObjectStore:
             assert keys_of(store, key[:5]) == [key]
 
     def test_the_longest_topic_name(self, store: ObjectStore, request: pytest.FixtureRequest) -> None:
-        longest = 232 if "weed" in request.node.name else 249  # SeaweedFS: no part of a key above 255 characters
+        is_limited = "weed" in request.node.name or "minio" in request.node.name  # to 255 characters between slashes
+        longest = 232 if is_limited else 249
         keys = Keys("tier/")
         name = SegmentName("n" * longest, Uuid(bytes(16)), 3, 7, Uuid(bytes(16)))
         key = keys.segment(name, ObjectKind.LOG)

@@ -14,11 +14,17 @@ from tierd.remote.probe import ProbeReport, probe
 from tierd.remote.s3 import S3Options, S3Store
 from tierd.remote.store import ObjectStore
 
+MISSING = {
+    "moto": {"checksum_stored", "checksum_verified"},
+    "old_minio": {"part_checksums"},
+    "ceph": {"checksum_stored", "checksum_verified", "part_checksums"},
+}
+
 
 def test_all_that_tierd_needs_is_there(store: ObjectStore, request: pytest.FixtureRequest) -> None:
     report = probe(store, "p/")
     missing = {field.name for field in fields(report) if not getattr(report, field.name)}
-    assert missing == ({"checksum_stored", "checksum_verified"} if "moto" in request.node.name else set())
+    assert missing == MISSING.get(request.node.callspec.params["store"], set())
     assert report.one_writer
     assert report.usable
     assert len([what for what, there, _ in report.table() if not there]) == len(missing)

@@ -1,6 +1,7 @@
 """A bad S3 server: a proxy before a good one that does to requests what a plan of faults says.
 
 Clients may use any access key that `rotate` has not yet replaced: the proxy signs anew for the server behind it.
+With a `kit.providers.Provider` it also emulates that provider.
 """
 
 import re
@@ -19,6 +20,7 @@ from botocore.credentials import Credentials
 
 from kit.faults import ERRORS, Fault, Plan, asked
 from kit.http_message import Message, read_answer, read_request
+from kit.providers import ErrorResponse, Provider
 from kit.weed import ACCESS_KEY, SECRET_KEY
 
 _CREDENTIAL = re.compile(r"Credential=([^/]+)/")
@@ -31,10 +33,11 @@ _DROP_S = 0.2
 class BadS3:
     """Listens on a free port of the loopback; a thread for each connection, which serves one request at a time."""
 
-    def __init__(self, endpoint: str, plan: Plan) -> None:
+    def __init__(self, endpoint: str, plan: Plan, provider: Provider | None = None) -> None:
         host, _, port = endpoint.removeprefix("http://").rpartition(":")
         self._server = (host, int(port))
         self.plan = plan
+        self.provider = provider
         self._key = ACCESS_KEY
         self._rotations = 0
         self.refused_keys = 0
@@ -122,11 +125,18 @@ class BadS3:
         if fault is not None and fault in ERRORS and fault is not Fault.DONE_500:
             return _answer(client, request, *ERRORS[fault])
         spoilt = self._spoilt(request) if fault is Fault.WRONG_BYTES else request
+        provider = self.provider
+        try:
+            spoilt = spoilt if provider is None else provider.on_request(spoilt)
+        except ErrorResponse as error:
+            return _answer(client, request, error.status, error.code, error.message)
         if spoilt is not request or self._key != ACCESS_KEY:
             spoilt = _signed(spoilt, self._server)
         server.sendall(spoilt.head(len(spoilt.body) if spoilt.body or spoilt.first[:3] == b"PUT" else None))
         server.sendall(spoilt.body)
         answer = read_answer(answers, request.first.split(b" ", 1)[0])
+        if provider is not None:
+            answer = provider.on_response(request, answer)
         return self._give(fault, request, answer, client)
 
     def _give(self, fault: Fault | None, request: Message, answer: Message, client: socket.socket) -> bool:
@@ -202,9 +212,9 @@ def _signed(request: Message, server: tuple[str, int]) -> Message:
     return Message(f"{method} {path} {version}".encode(), tuple(anew.headers.items()), request.body)
 
 
-def _answer(client: socket.socket, request: Message, status: int, code: str) -> bool:
+def _answer(client: socket.socket, request: Message, status: int, code: str, message: str = "by the plan") -> bool:
     """An error as S3 says it; a HEAD has no body for it."""
-    body = f"<?xml version='1.0'?><Error><Code>{code}</Code><Message>by the plan</Message></Error>".encode()
+    body = f"<?xml version='1.0'?><Error><Code>{code}</Code><Message>{message}</Message></Error>".encode()
     date = format_datetime(datetime.now(UTC), usegmt=True)
     head = f"HTTP/1.1 {status} {code}\r\nDate: {date}\r\nContent-Type: application/xml\r\nContent-Length: {len(body)}"
     client.sendall(f"{head}\r\n\r\n".encode() + (b"" if request.first.startswith(b"HEAD") else body))
@@ -219,9 +229,9 @@ def _hard_end(client: socket.socket) -> bool:
 
 
 @contextmanager
-def bad_s3(endpoint: str, plan: Plan) -> Iterator[BadS3]:
-    """Before an `http://HOST:PORT`."""
-    proxy = BadS3(endpoint, plan)
+def bad_s3(endpoint: str, plan: Plan | None = None, provider: Provider | None = None) -> Iterator[BadS3]:
+    """In front of `http://HOST:PORT`. Without *plan* there are no random faults."""
+    proxy = BadS3(endpoint, plan or Plan(0, 0), provider)
     try:
         yield proxy
     finally:

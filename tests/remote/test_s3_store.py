@@ -288,7 +288,7 @@ def answer(status: int, code: str, message: str = "m") -> ClientError:
     ("error", "becomes"),
     [
         (answer(404, "NoSuchKey"), NotFound),
-        (answer(404, "404"), NotFound),
+        (answer(404, "404"), RemoteUnavailable),
         (answer(404, "NoSuchUpload"), NotFound),
         (answer(404, "NoSuchBucket"), BucketMissing),
         (answer(412, "PreconditionFailed"), PreconditionFailed),

@@ -1,44 +1,75 @@
-"""The look at the bucket at each start, what its server can do; and once a day, too, what is set on it that hurts."""
+"""Reports the server's capabilities at startup, and harmful bucket configuration at startup and once a day."""
 
+import asyncio
 import logging
 from typing import TYPE_CHECKING
 
-from tierd.base.errors import TierdError
+from tierd.base.clock import SystemClock
+from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.remote.facts import facts_of, warnings
 from tierd.remote.open import Bucket
 from tierd.remote.watched import WatchedStore
 from tierd.tiering.state import TierState
 
 if TYPE_CHECKING:
-    from tierd.remote.probe import ProbeReport
+    from tierd.remote.probe import Prober
 
 log = logging.getLogger(__name__)
 
+_STOP_POLL_S = 0.1
+_MAX_BACKOFF_FACTOR = 300
+
 
 async def look_at_bucket(state: TierState) -> None:
-    """Say what was found; the store itself is told what it must do without, `status` what to show."""
-    try:
-        await probe_bucket(state)
-    except TierdError as error:
-        log.warning("the bucket could not be probed: %s", error)
+    """Complete the capability probe and report its results. Retries with backoff until the tierer stops."""
+    prober, backoff_ms = await state.blocking(lambda: _prober_of(state.bucket)), state.options.retry_ms
+    is_complete = await _complete_probe(state, prober)
+    await look_at_settings(state)
+    while not is_complete:
+        for _ in range(max(1, round(backoff_ms / 1000 / _STOP_POLL_S))):
+            if state.stopping or not state.held:
+                return
+            await asyncio.sleep(_STOP_POLL_S)
+        is_complete = await _complete_probe(state, prober)
+        backoff_ms = min(2 * backoff_ms, _MAX_BACKOFF_FACTOR * state.options.retry_ms)
 
 
 async def probe_bucket(state: TierState) -> bool:
-    """As `look_at_bucket`; whether it has conditional writes. Raises TierdError."""
-    found = await state.blocking(lambda: _probed(state.bucket))
-    report = found.table()
-    for what, there, otherwise in report:
-        if there:
-            log.info("bucket: %s: yes", what)
-        else:
-            log.warning("bucket: %s: no: %s", what, otherwise)
-    state.notes = tuple(f"{what}: no: {otherwise}" for what, there, otherwise in report if not there)
-    await look_at_settings(state)
-    return found.one_writer
+    """Whether the server enforces conditional writes. Raises TierdError."""
+    return await state.blocking(lambda: _prober_of(state.bucket).has_conditional_writes())
+
+
+async def require_ranged_reads(state: TierState) -> None:
+    """Call before evicting. Raises RemoteUnavailable unless the server is known to support ranged reads."""
+    prober = _own_prober(state.bucket)
+    if prober is not None and not prober.result("ranges") and not await state.blocking(prober.has_ranged_reads):
+        raise RemoteUnavailable(
+            "cannot evict: the bucket's server does not support ranged reads, so consumers could not read evicted"
+            " segments; fix the server or its proxy, then restart tierd"
+        )
+
+
+async def _complete_probe(state: TierState, prober: "Prober") -> bool:
+    """Publish the results so far in the log and in `status`. False if a check has to be repeated."""
+    failures = []
+    try:
+        await state.blocking(prober.report)
+    except TierdError as error:
+        failures.append(f"the capability probe is incomplete and will be retried: {error}")
+    table = prober.table()
+    notes = (*(f"{name}: no: {consequence}" for name, supported, consequence in table if not supported), *failures)
+    for note in notes:
+        if note not in state.notes:
+            log.warning("bucket: %s", note)
+    for name, supported, _ in table:
+        if supported and not failures:
+            log.info("bucket: %s: yes", name)
+    state.notes = notes
+    return not failures
 
 
 async def look_at_settings(state: TierState) -> None:
-    """Lifecycle rules, versions, locks: somebody may set them at any time. The log has what was not there before."""
+    """Lifecycle rules, versions, locks: an operator may set them at any time. Only new findings are logged."""
     bucket = state.bucket
     try:
         facts = await state.blocking(lambda: facts_of(bucket.store))
@@ -53,9 +84,17 @@ async def look_at_settings(state: TierState) -> None:
         state.set_there = found
 
 
-def _probed(bucket: Bucket) -> "ProbeReport":
-    """In a thread."""
-    from tierd.remote.probe import probe  # brings boto3, which a directory does not need
+def _own_prober(bucket: Bucket) -> "Prober | None":
+    """The prober of an S3 store from `open_store`, below any wrappers; None for other stores."""
+    store: object = bucket.store
+    while hasattr(store, "plain"):
+        store = store.plain
+    return getattr(store, "prober", None)
+
+
+def _prober_of(bucket: Bucket) -> "Prober":
+    """Blocks, because it may import boto3."""
+    from tierd.remote.probe import Prober
 
     store = bucket.store.plain if isinstance(bucket.store, WatchedStore) else bucket.store
-    return probe(store, bucket.keys.own_folder)
+    return _own_prober(bucket) or Prober(store, bucket.keys.own_folder, SystemClock())

@@ -16,9 +16,10 @@ _TAKES = {
     ("GLACIER", "Expedited"): "1 to 5 minutes",
     ("GLACIER", "Standard"): "3 to 5 hours",
     ("GLACIER", "Bulk"): "5 to 12 hours",
+    ("DEEP_ARCHIVE", "Expedited"): "up to 12 hours: this class has no Expedited tier, so Standard is used",
     ("DEEP_ARCHIVE", "Standard"): "up to 12 hours",
     ("DEEP_ARCHIVE", "Bulk"): "up to 48 hours",
-    ("INTELLIGENT_TIERING", "Expedited"): "minutes, from the deep archive tier up to 12 hours",
+    ("INTELLIGENT_TIERING", "Expedited"): "minutes, from the deep archive tier up to 12 hours (as Standard)",
     ("INTELLIGENT_TIERING", "Standard"): "3 to 5 hours, from the deep archive tier up to 12 hours",
     ("INTELLIGENT_TIERING", "Bulk"): "5 to 12 hours, from the deep archive tier up to 48 hours",
 }
@@ -75,7 +76,8 @@ def _one(store: FreezingStore, days: int, tier: str, dry: bool, cold: Cold) -> t
     """As it was before it was asked for."""
     now = store.thawing(cold.key)
     if now.state is Thaw.FROZEN and not dry:
-        store.thaw(cold.key, now.storage_class, days, tier)
+        is_deep = now.deep_tier or now.storage_class == "DEEP_ARCHIVE"
+        store.thaw(cold.key, now.storage_class, days, "Standard" if is_deep and tier == "Expedited" else tier)
     return cold, now.state
 
 

@@ -1,0 +1,40 @@
+"""The checksum headers that let an S3 server detect a request body that was corrupted in transit."""
+
+import base64
+import hashlib
+from typing import Any
+
+from typing_extensions import Buffer
+
+from tierd.remote import crc
+from tierd.remote.errors import Damaged
+
+
+def content_md5(body: Buffer) -> str:
+    """The value of the Content-MD5 header."""
+    return base64.b64encode(hashlib.md5(memoryview(body), usedforsecurity=False).digest()).decode("ascii")
+
+
+def checksum_params(key: str, body: memoryview, crc32c: int, *, send_crc: bool, send_md5: bool) -> dict[str, str]:
+    """Parameters of PutObject or UploadPart; at least one checksum is always sent.
+
+    The MD5 is computed here, so it cannot reveal corruption since the caller computed *crc32c*. The CRC is therefore
+    checked locally in that case. Raises Damaged.
+    """
+    params = {"ChecksumCRC32C": crc.to_header(crc32c)} if send_crc else {}
+    if send_md5 or not send_crc:
+        params["ContentMD5"] = content_md5(body)
+        if crc.crc32c(body) != crc32c:
+            raise Damaged(f"{key}: the data to upload does not match its CRC-32C")
+    return params
+
+
+def replace_checksum_with_md5(request: Any, **_: object) -> None:
+    """botocore `before-sign` handler for requests whose XML body requires a checksum.
+
+    botocore sends CRC-32 since 1.36. Many servers require Content-MD5 instead, and some refuse both together.
+    """
+    for name in list(request.headers):
+        if name.lower().startswith(("x-amz-checksum-", "x-amz-sdk-checksum-", "content-md5")):
+            del request.headers[name]
+    request.headers["Content-MD5"] = content_md5(request.body)

@@ -19,6 +19,7 @@ from tierd.tiering.divergence import local_epochs
 from tierd.tiering.dropped import still_missing
 from tierd.tiering.intake import entry_of
 from tierd.tiering.lifecycle import CopyState
+from tierd.tiering.loss_record import compute_compacted_below, compute_lost
 from tierd.tiering.opening import HEADS_MS
 from tierd.tiering.options import TopicState
 from tierd.tiering.rows import CatalogPartition
@@ -259,6 +260,7 @@ class Publisher:
         log_start = row.log_start or 0 if row else 0
         view = state.views.get(part)
         lineage = () if view is None else local_epochs(view)
+        topic_row = state.catalog.topic(part.topic_id)
         new = Head(
             topic=topic,
             topic_id=part.topic_id,
@@ -271,6 +273,8 @@ class Publisher:
             log_start=max(log_start, old.log_start if old else 0),
             copied_to=row.copied_to if row else None,
             gaps=joined(old.gaps if old else self.known_gaps(part), (*self._accepting.get(part, ()), *dropped)),
+            lost=compute_lost(old, view, log_start),
+            compacted_below=compute_compacted_below(old, view, None if topic_row is None else topic_row[0]),
             entries=tuple(entry_of(one) for one in rows),
         )
         return state.checked_head(part, old, new)

@@ -21,7 +21,7 @@ from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering import ahead
 from tierd.tiering.deleting import Deleting
 from tierd.tiering.lifecycle import CopyState
-from tierd.tiering.losses import faults
+from tierd.tiering.losses import faults_of, list_objects
 from tierd.tiering.outlook import MOST_ROWS_IN_ALL, Outlook
 from tierd.tiering.plan import local_start_target, log_start_target, thin_to
 from tierd.tiering.publish import Publisher
@@ -271,7 +271,10 @@ class Retention:
         if not rows:
             return
         state, stop = self._state, max(row.remote.next_base for row in rows)
-        found = await state.blocking(lambda: faults(state.bucket.store, state.bucket.keys, rows))
+        listed = await state.blocking(lambda: list_objects(state.bucket.store, state.bucket.keys, rows))
+        found = faults_of(rows, listed)
+        local = [row for row in rows if row.remote.next_base > view.local_start and row.remote.segment_id not in found]
+        await self._suspects.check_new_etags(local, listed)
         still = state.catalog.ids_in(view.id, rows[0].remote.base, stop)
         looked = [row for row in rows if row.remote.segment_id in still]  # the others were copied again meanwhile
         for row in looked:

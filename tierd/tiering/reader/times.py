@@ -68,11 +68,24 @@ class TimeLookups:
         self, segment: RemoteSegment, timestamp_ms: int, start: int, stop: int
     ) -> TimestampOffset | None:
         times = await self._indexes.times(segment)
-        earlier = times.floor(timestamp_ms - 1)
+        entry = times.entry_at(timestamp_ms - 1)
+        earlier = entry[1] if entry is not None and await self._is_confirmed(segment, *entry) else None
         begin = max(start, segment.base) if earlier is None else max(start, earlier + 1)
         return await self._scan(
             segment, begin, stop, lambda fd, name, table, n: first_at(fd, name, table, n, timestamp_ms, start, stop)
         )
+
+    async def _is_confirmed(self, segment: RemoteSegment, timestamp_ms: int, offset: int) -> bool:
+        """Whether the batch at *offset* has the timestamp that a time index entry records for it.
+
+        A checksum does not cover corruption from before the upload, and Aiven's plugin records none.
+        """
+
+        def compare(fd: int, name: str, table: BatchTable, number: int) -> bool:
+            header, _ = next(_batches(fd, table, number, segment.next_base, name))
+            return table.base_offset(number) <= offset and header.max_timestamp_ms == timestamp_ms
+
+        return bool(await self._scan(segment, offset, offset + 1, compare))
 
     async def _largest_in(self, segment: RemoteSegment, start: int, stop: int) -> TimestampOffset | None:
         largest, at = segment.largest_timestamp_ms, segment.largest_timestamp_offset

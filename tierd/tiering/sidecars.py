@@ -59,12 +59,27 @@ def _sparse(view: PartitionView, segment: SegmentView, walked: SegmentWalker) ->
         offsets = OffsetEntries.from_bytes(index.read_bytes(), base, str(index), segment.size_bytes)
         times = TimeEntries.from_bytes(time_index.read_bytes(), base, str(time_index), segment.next_base)
     except (FileNotFoundError, CorruptFile):
-        return rebuild(directory, segment, view.settings.index_interval_bytes)
+        offset, timestamp = rebuild(directory, segment, view.settings.index_interval_bytes)
+        return offset, timestamp + _entry_after_log(time_index, segment, walked)
     beyond = len(offsets) and base + offsets.relatives[-1] >= segment.next_base
     has_timestamps = walked.largest_ms is not None and walked.largest_ms >= 0
     if beyond or (has_timestamps and not len(times)):
         return rebuild(directory, segment, view.settings.index_interval_bytes)
     return offsets.to_bytes(), times.to_bytes()
+
+
+def _entry_after_log(time_index: Path, segment: SegmentView, walked: SegmentWalker) -> bytes:
+    """The last entry of the original time index, if it refers to a record after the last batch.
+
+    It proves that the log was truncated, so a rebuilt index keeps it for `verify`.
+    """
+    try:
+        last = TimeEntries.from_bytes(time_index.read_bytes(), segment.base, "", segment.next_base).last
+    except (FileNotFoundError, CorruptFile):
+        return b""
+    if last is None or last[1] < walked.next_offset or last[0] <= max(walked.largest_ms or 0, 0):
+        return b""
+    return encode_time_entry(*last, segment.base)
 
 
 class _Builder:

@@ -55,6 +55,11 @@ class SegmentWalker:
         self.controls = array("q")
         """Offset and position of each control batch, one after the other."""
 
+    @property
+    def next_offset(self) -> int:
+        """The offset after the last batch so far."""
+        return self._next
+
     def feed(self, part: memoryview) -> None:
         at = 0
         while at < len(part):

@@ -282,7 +282,8 @@ def _opened(path: Path, size_bytes: int) -> Iterator[int]:
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         actual = os.fstat(fd).st_size
-        if actual != size_bytes:
+        # Kafka's preallocated files have zeros after the last batch; anything else there means that the file changed.
+        if actual < size_bytes or any(os.pread(fd, HEADER_BYTES, size_bytes)):
             raise CorruptFile(str(path), min(actual, size_bytes), f"{actual} bytes, the log says {size_bytes}")
         yield fd
     finally:

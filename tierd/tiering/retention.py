@@ -19,6 +19,7 @@ from tierd.remote.failures import Operation
 from tierd.storage.retention import may_let_go
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering import ahead
+from tierd.tiering.bucket_look import require_ranged_reads
 from tierd.tiering.deleting import Deleting
 from tierd.tiering.lifecycle import CopyState
 from tierd.tiering.losses import faults_of, list_objects
@@ -142,6 +143,7 @@ class Retention:
         view = self._state.views.get(part)
         if view is None or not await self._may_go():
             raise RemoteUnavailable(f"{self._state.name_of(part)}: {self.trouble() or self._state.why_not_owned}")
+        await require_ranged_reads(self._state)
         rows = self._state.catalog.committed(part, start, stop)
         await self._check(view, rows)
         lost = {loss.segment_id for loss in self._state.losses.of(part)}
@@ -246,6 +248,7 @@ class Retention:
         target = self._local_target(view, everything=everything)
         if target <= view.local_start:
             return []
+        await require_ranged_reads(self._state)
         rows = self._state.catalog.committed(view.id, view.closed[0].base, target)
         if any(not row.remote.size_bytes for row in rows) and not await self._publisher.is_told(view.id):
             return []

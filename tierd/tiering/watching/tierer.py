@@ -20,7 +20,7 @@ from tierd.remote.nodes import NodeReport, put_node
 from tierd.remote.open import Bucket
 from tierd.remote.view import Claim, ClaimState
 from tierd.tiering.archive.survey import Survey
-from tierd.tiering.bucket_look import probe_bucket
+from tierd.tiering.bucket_look import look_at_bucket, probe_bucket
 from tierd.tiering.catalog import Catalog
 from tierd.tiering.keys import check_keys
 from tierd.tiering.options import TiererOptions
@@ -120,6 +120,8 @@ class WatchTierer(Tierer):
         cluster_id = self.keeping.log_dirs.cluster_id
         await state.blocking(lambda: enter(state.bucket, state.catalog, cluster_id, state.clock.now_ms()))
         state.set_claim(Claim(state=ClaimState.HELD, epoch=0))
+        if state.bucket.url.startswith("s3:"):
+            self._spawn(look_at_bucket(state))
 
     async def follow(self) -> None:
         """Look again and again until it is cancelled. Raises what nobody expected."""

@@ -24,6 +24,10 @@ BUCKET_ERRORS = (RemoteUnavailable, RequestRefused, NotFound, PreconditionFailed
 
 _NEEDS_OPERATOR = (AccessRefused, BucketFull, BucketMissing, KeyMissing)
 _MAX_ERROR_CHARS = 1_000
+_FREE_SPACE = (
+    "to free space, raise the quota, or lower retention.ms or retention.bytes and tierd.delete.delay.ms of a topic;"
+    " do not delete objects by hand"
+)
 
 
 class Operation(StrEnum):
@@ -110,6 +114,11 @@ class Failure:
 def is_permanent(error: BaseException) -> bool:
     """Whether an immediate retry is pointless, because the cause needs an operator."""
     return isinstance(error, _NEEDS_OPERATOR) or not isinstance(error, RemoteUnavailable)
+
+
+def error_text(error: BaseException) -> str:
+    """The message of *error*, followed by the remedy if the bucket is full."""
+    return f"{error}; {_FREE_SPACE}" if isinstance(error, BucketFull) else str(error)
 
 
 def printable(text: str) -> str:

@@ -67,14 +67,16 @@ def _made(
     settings: Settings, url: str, archive_id: Uuid | None, show: Callable[[int, int], None], *, dry: bool
 ) -> dict[str, Any]:
     """What --json prints."""
+    from tierd.daemon.remote_binding import with_stored_remote
     from tierd.remote.open import open_store
     from tierd.storage.disk import PosixDisk
     from tierd.tiering.rebuild import put_in_place, rebuild
 
     clock, disk, old = SystemClock(), PosixDisk(), settings.state_dir / CATALOG
-    bucket = open_store(url, settings.remote, disk=disk, clock=clock)
+    stored = with_stored_remote(settings.model_copy(update={"remote": settings.remote.model_copy(update={"url": url})}))
+    bucket = open_store(url, stored.remote, disk=disk, clock=clock)
     try:
-        with TemporaryDirectory(prefix="rebuild-", dir=settings.state_dir) as folder:
+        with TemporaryDirectory(prefix="rebuild-", dir=None if dry else settings.state_dir) as folder:
             new = Path(folder) / CATALOG
             found = rebuild(bucket, clock, old=old, new=new, archive_id=archive_id, on_part=show)
             kept = None if dry else put_in_place(disk, new, old)

@@ -89,12 +89,13 @@ def _of_place(settings: Settings, within_ms: int, topic: str | None) -> dict[str
 
 def _of_bucket(settings: Settings, within_ms: int, topic: str | None) -> dict[str, Any]:
     """Topic settings are those of the bucket; of one that tierd did not write nobody knows any, and nothing goes."""
-    from tierd.cli.offline import stored_url
     from tierd.cli.offline_views import remote_only
     from tierd.cli.surveying import survey
+    from tierd.daemon.remote_binding import with_stored_remote
     from tierd.tiering import ahead
 
-    url = settings.remote.url or stored_url(settings)
+    settings = with_stored_remote(settings)
+    url = settings.remote.url
     if url is None:
         raise Usage("say which bucket: --remote URL")
     now_ms, found = _now_ms(), []

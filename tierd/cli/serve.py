@@ -7,6 +7,7 @@ from pathlib import Path
 import click
 
 from tierd.base import logs
+from tierd.base.errors import TierdError
 from tierd.cli.places import PLACE, place_options
 from tierd.config.explain import cautions, explain
 from tierd.config.load import Options, load
@@ -120,4 +121,26 @@ def run(
         log.warning("%s", line)
     from tierd import daemon  # heavy: everything that runs
 
-    return daemon.run(settings, read, take_over=take_over, recover=recover, lost=[path.absolute() for path in lost])
+    effective = _with_stored_connection(settings)
+    for name in ("endpoint", "region", "ca_bundle"):
+        if (value := getattr(effective.remote.s3, name)) != getattr(settings.remote.s3, name):
+            log.info(
+                "using a setting stored in the state directory", extra={f"remote.s3.{name.replace('_', '.')}": value}
+            )
+    return daemon.run(
+        effective,
+        lambda: _with_stored_connection(read()),
+        take_over=take_over,
+        recover=recover,
+        lost=[path.absolute() for path in lost],
+    )
+
+
+def _with_stored_connection(settings: Settings) -> Settings:
+    """Startup opens the registry again, and reports any error with its remedy."""
+    from tierd.daemon.remote_binding import with_stored_remote
+
+    try:
+        return settings if settings.remote.url is None else with_stored_remote(settings)
+    except (TierdError, OSError):
+        return settings

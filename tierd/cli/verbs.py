@@ -18,7 +18,8 @@ def report(done: str, reply: Reply, *, as_json: bool) -> None:
         click.echo(f"{row['topic']}-{row['partition']}: offsets {row['start']} to {row['stop'] - 1}: {what}")
     click.echo(f"{done}: {result['segments']} segments, {size(result['bytes'])}")
     if result["detail"]:
-        click.echo(f"{result['outcome']}: {result['detail']}", err=True)
+        repeated = any(row["detail"] == result["detail"] for row in result["left"])
+        click.echo(f"{result['outcome']}: {'see below' if repeated else result['detail']}", err=True)
     for row in result["left"]:
         click.echo(f"left: {row['topic']}-{row['partition']}: {row['reason']}: {row['detail']}", err=True)
     for row in result.get("failures", ()):

@@ -21,7 +21,7 @@ from tierd.broker.registry import Registry, settings_for, topic_id_for
 from tierd.broker.watched import Watched
 from tierd.config.model import Settings
 from tierd.config.state_files import CATALOG, REGISTRY, SET_ASIDE
-from tierd.daemon import access, recovery, state
+from tierd.daemon import access, recovery, remote_binding, state
 from tierd.daemon.directories import DataDirectories, open_registry
 from tierd.daemon.identity import identity
 from tierd.daemon.kept_files import KeptFiles
@@ -99,7 +99,7 @@ class Opened:
         self._directories.lock(self._lock, self._registry)
         state.check_mode(self.registry, self.settings.mode, self.settings.state_dir)
         self._directories.check(self.registry, self.settings.state_dir)
-        state.check_remote(self.registry, self.settings.remote.url, self.settings.state_dir)
+        remote_binding.check_remote(self.registry, self.settings)
         settings_of = settings_for(self.registry, self.settings.topic_defaults)
         topic_ids = self._topic_ids()
 
@@ -185,7 +185,7 @@ async def assemble(
         lost_host=recovering is not None,
         if_silent=not take_over,
     )
-    state.remember_remote(registry, settings.remote.url)
+    remote_binding.record_remote(registry, settings.remote, claimed=report.claim.state is ClaimState.HELD)
     await _take_what_is_said(registry, partitions, local, link, report)
     try:
         await access.settle(registry, KeptFiles(link), settings.access)
@@ -241,7 +241,8 @@ async def _take_what_is_said(
         await made_here(partitions, (topic.topic_id for topic in report.topics if topic.adopted is False), link)
     if not local.unnoted:  # else the next start must be told of the newer settings again
         state.remember_epoch(registry, report.claim.epoch)
-    state.remember_archive(registry, report.archive_id)
+    if report.claim.state is ClaimState.HELD:
+        state.remember_archive(registry, report.archive_id)
 
 
 def _looking(clock: Clock) -> Callable[[], str]:
@@ -270,7 +271,7 @@ async def assemble_archive(opened: Opened) -> tuple[Broker, TierLink]:
         shows = Archived(partitions, logs_without_files(home))
         link = ArchiveLink(tierer_options(settings), local, shows, clock, command=opened.archivist)
     await link.open_archive(identity(*state.holder(registry, opened.directories)))
-    state.remember_remote(registry, settings.remote.url)
+    remote_binding.store_remote(registry, settings.remote)
     try:
         local_epoch = max((partition.log.leader_epoch for partition in partitions), default=-1)
         await partitions.begin(local_epoch + 1, {}, None)

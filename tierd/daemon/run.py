@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from tierd.base import descriptors
+from tierd.base.errors import TierdError
 from tierd.base.exits import Exit
 from tierd.broker.broker import Broker
 from tierd.config.explain import adopted
@@ -16,9 +17,11 @@ from tierd.daemon.directories import with_adopted_node_id
 from tierd.daemon.monitor import Monitor
 from tierd.daemon.parts import Opened, assemble, assemble_archive
 from tierd.daemon.reload import Read, Reloading
+from tierd.daemon.remote_binding import record_remote
 from tierd.daemon.standstill import Standstill
 from tierd.daemon.starting import Starting
 from tierd.daemon.verbs import Verbs
+from tierd.remote.view import ClaimState
 from tierd.storage import ballast
 from tierd.storage.progress import OpeningStopped
 from tierd.tiering.link import TierLink
@@ -60,6 +63,7 @@ class _Run:
         self._reread = asyncio.Event()
         self._terminal = os.isatty(_STDERR)
         self._ballast: asyncio.Future[None] | None = None
+        self._claim_recorded = False
 
     async def main(self) -> int:
         loop = asyncio.get_running_loop()
@@ -165,11 +169,23 @@ class _Run:
                 for task in done:
                     task.result()
                 self._keep_ballast()
+                await self._record_late_claim(broker)
                 self._notifier.watchdog()
                 self._notifier.status(monitor.summary())
         finally:
             stopped.cancel()
             rereading.cancel()
+
+    async def _record_late_claim(self, broker: Broker) -> None:
+        """Bind the state directory to the bucket once a claim that was pending at startup is held."""
+        if self._claim_recorded or broker.tier is None or broker.tier.claim.state is not ClaimState.HELD:
+            return
+        try:
+            await asyncio.to_thread(record_remote, self._opened.registry, self._settings.remote, claimed=True)
+        except (TierdError, OSError) as error:
+            log.warning("cannot record the bucket's connection settings yet: %s", error)
+        else:
+            self._claim_recorded = True
 
     def _keep_ballast(self) -> None:
         """In a thread: this loop waits for no disk."""

@@ -1,4 +1,4 @@
-"""The state directory's promises: it belongs to one bucket, for good (directories.py: and to its data directories)."""
+"""What the registry records about its daemon: mode, claim holder, bucket URL, archive id and last epoch."""
 
 import json
 from collections.abc import Sequence
@@ -42,18 +42,8 @@ def check_mode(registry: Registry, mode: str, state_dir: Path) -> None:
         raise StartRefused(f"{state_dir} {why}")
 
 
-def check_remote(registry: Registry, url: str | None, state_dir: Path) -> None:
-    """StartRefused, naming both, when the bucket of an earlier start is missing or another one is given."""
-    known = registry.get(_REMOTE)
-    if known and known != (url or _NO_REMOTE):
-        raise StartRefused(
-            f"the archive of {state_dir} lies in {known}, but this start was given {url or 'no --remote'}: "
-            f"start with --remote {known}"
-        )
-
-
 def remember_remote(registry: Registry, url: str | None) -> None:
-    """From here on the data belongs to this bucket; call it once the bucket has taken us, or is silent."""
+    """Record the URL. `remote_binding` decides when it is binding."""
     if registry.get(_REMOTE) != (url or _NO_REMOTE):
         registry.put(_REMOTE, url or _NO_REMOTE)
 

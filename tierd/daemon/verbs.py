@@ -98,7 +98,8 @@ class Verbs:
         link = self._tiered()
         if self._broker.settings.is_watch:
             raise Usage("what lies on this disk is Kafka's: its retention.ms and retention.bytes say when it goes")
-        await asyncio.get_running_loop().run_in_executor(None, ballast.keep, self._state_dir)  # room to note it
+        if not request.get("dry_run"):
+            await asyncio.get_running_loop().run_in_executor(None, ballast.keep, self._state_dir)  # room to note it
         work = link.verbs.plan("evict") if request.get("dry_run") else link.verbs.evict(report=_reporter(progress))
         return _answer(await _unless(work, lambda: link.trouble))
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId
 from tierd.remote.errors import ClaimLost
-from tierd.remote.failures import Failure, Operation, is_permanent, printable
+from tierd.remote.failures import Failure, Operation, error_text, is_permanent, printable
 from tierd.remote.view import Waiting
 from tierd.remote.watched import WatchedStore
 from tierd.storage.view import PartitionView, SegmentView
@@ -215,7 +215,7 @@ class Copying:
             if view is not None and (self.uncopied(part) or self._state.losses.of(part)):
                 yield Failure(
                     operation=Operation.UPLOAD,
-                    error=str(attempt.error),
+                    error=error_text(attempt.error),
                     topic=view.name.topic,
                     partition=part.partition,
                     attempts=attempt.failures,

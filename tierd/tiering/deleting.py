@@ -31,7 +31,7 @@ class Deleting:
         state = self._state
         self._release_deleted_topics()
         now_ms = state.now_ms()
-        parts = {part: self._deletable(part, now_ms) for part in state.catalog.releases()}
+        parts = {part: self.deletable(part, now_ms) for part in state.catalog.releases()}
         begun = deletion.due(state.catalog, now_ms)
         pending = {part for part, rows in parts.items() if rows}
         pending |= {row.remote.part for row in begun} | {row.part for row in self._finished()}
@@ -66,7 +66,8 @@ class Deleting:
         if await self._publisher.heads([part]):  # log start is in the bucket before data goes
             await self._delete(part, rows, now_ms)
 
-    def _deletable(self, part: PartitionId, now_ms: int) -> list[CatalogSegment]:
+    def deletable(self, part: PartitionId, now_ms: int) -> list[CatalogSegment]:
+        """Released segments whose delete delay has elapsed, ascending."""
         delay_ms = ahead.delay_of(self._state.catalog.partition(part))
         return self._state.catalog.released_before(part, now_ms - delay_ms)
 

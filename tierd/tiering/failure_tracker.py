@@ -3,7 +3,7 @@
 from collections.abc import Callable, Container, Hashable, Iterable
 from dataclasses import dataclass
 
-from tierd.remote.failures import Failure, Operation, is_permanent
+from tierd.remote.failures import Failure, Operation, error_text, is_permanent
 
 REPORT_AFTER_ATTEMPTS = 2
 """A transient error is reported from this many consecutive failures on. Each includes the store's own retries."""
@@ -41,7 +41,9 @@ class FailureTracker:
         """Record a failed attempt. *key* distinguishes the subjects of one operation, such as partition ids."""
         previous = self._entries[operation].get(key)
         attempts = 1 if previous is None else previous.attempts + 1
-        failure = Failure(operation=operation, error=str(error), topic=topic, partition=partition, attempts=attempts)
+        failure = Failure(
+            operation=operation, error=error_text(error), topic=topic, partition=partition, attempts=attempts
+        )
         self._entries[operation][key] = _Entry(failure, attempts, is_reportable(error, attempts))
 
     def succeeded(self, operation: Operation, key: Hashable = None) -> None:

@@ -18,6 +18,7 @@ from tierd.base.ids import PartitionId, Uuid
 from tierd.remote import owner
 from tierd.remote.archive_id import Archive, check_archive, create_archive, read_archive
 from tierd.remote.documents import NewerFormat
+from tierd.remote.errors import WrongBucket
 from tierd.remote.heads import Head, list_heads, read_head
 from tierd.remote.keys import HeadKey, TopicFileKey
 from tierd.remote.open import Bucket
@@ -48,6 +49,10 @@ HEADS_MS = "heads_ms"
 catalog, however young, knows a smaller one than the heads that were written since."""
 _LATEST_HEADS = 8
 """So many are looked at: several may have the same time, and servers of one bucket not quite the same clock."""
+
+
+class ArchiveMissing(WrongBucket):
+    """The bucket holds no archive although it should, for example because a file system is not mounted yet."""
 
 
 @dataclass(slots=True)
@@ -118,7 +123,12 @@ class Survey:
         found = read_archive(self.bucket.store, self.bucket.keys)
         self.pulse.beat()
         known = self.catalog.get(ARCHIVE)
-        check_archive(found, request.archive_id if known is None else Uuid.parse(known), self.bucket.url)
+        try:
+            check_archive(found, request.archive_id if known is None else Uuid.parse(known), self.bucket.url)
+        except WrongBucket as error:
+            if found is None:
+                raise ArchiveMissing(str(error)) from error
+            raise
         claims = self._claims()
         newest = claims[-1] if claims else None
         check_owner(self.bucket, newest, request, self._server_ms)

@@ -9,7 +9,7 @@ from functools import partial
 
 from tierd.base.errors import DiskFull, RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
-from tierd.remote.errors import ClaimLost
+from tierd.remote.errors import BucketFull, ClaimLost
 from tierd.remote.failures import Operation
 from tierd.remote.heads import Gap, Head, StoredHead, update_head
 from tierd.remote.topics import TopicFile, put_topic
@@ -52,7 +52,7 @@ class Publisher:
         self._accepting: dict[PartitionId, Sequence[Gap]] = {}
         """Gaps on their way into a head."""
         self.last_error: TierdError | OSError | None = None
-        """Of the most recent write that failed."""
+        """Of the most recent write that failed. Any successful write clears BucketFull."""
         self.on_gaps: Callable[[PartitionId, Sequence[Gap]], None] = lambda part, gaps: None
         """Told of those that a head has which was just written: also what an earlier run accepted, and was killed."""
 
@@ -176,6 +176,8 @@ class Publisher:
             self.last_error = error
             on_error(error)
             return False
+        if isinstance(self.last_error, BucketFull):
+            self.last_error = None
         return True
 
     # --- in a thread -------------------------------------------------------------------------------------------------

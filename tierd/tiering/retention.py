@@ -6,12 +6,12 @@ stops all of it.
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from tierd.base.errors import RemoteUnavailable, TierdError
-from tierd.base.ids import PartitionId
+from tierd.base.ids import PartitionId, Uuid
 from tierd.base.spans import covers
 from tierd.config.topic import DAY_MS
 from tierd.remote.errors import ClaimLost
@@ -95,7 +95,7 @@ class Retention:
             return
         try:
             await self._look_daily(view)
-            await self._move_log_start(view)
+            await self.move_log_start(view)
             view = self._state.views.get(part, view)
             await self._evict(view, everything=self._hurries(view))
             self._mend_lost(part)
@@ -150,15 +150,28 @@ class Retention:
         ranges = [(row.remote.base, row.remote.next_base) for row in rows if row.remote.segment_id not in lost]
         return covers(ranges, start, stop)
 
-    async def evictable(self, part: PartitionId) -> list[SegmentView]:
-        """What `evict_now` would drop. Raises RemoteUnavailable."""
-        view = self._state.views.get(part)
-        if view is None or not view.settings.remote_storage_enable:
-            return []
-        await self._look(view)
-        return await self._confirmed(view, everything=True)
+    async def evictable(self, part: PartitionId) -> tuple[list[SegmentView], str | None]:
+        """The segments that `evict_now` would drop, and the first fault in the partition's remote segments.
 
-    async def _move_log_start(self, view: PartitionView) -> None:
+        Changes nothing in the bucket or the catalog. Raises RemoteUnavailable.
+        """
+        state, view = self._state, self._state.views.get(part)
+        if view is None or not view.settings.remote_storage_enable:
+            return [], None
+        rows = state.catalog.segments(part, CopyState.COPY_FINISHED)
+        found = {
+            loss.segment_id: loss.why for loss in state.losses.of(part) if state.losses.is_damaged(loss.segment_id)
+        }
+        found |= await state.blocking(lambda: faults(state.bucket.store, state.bucket.keys, rows))
+        target = self._local_target(view, everything=True, lost=found.keys())
+        broken = next((row.remote for row in rows if row.remote.segment_id in found and row.released_ms is None), None)
+        fault = (
+            None if broken is None else f"offsets {broken.base} to {broken.next_base - 1}: {found[broken.segment_id]}"
+        )
+        return [one for one in view.closed if one.next_base <= target], fault
+
+    async def move_log_start(self, view: PartitionView) -> None:
+        """Advance the log start past the segments that total retention releases."""
         settings, catalog, now_ms = view.settings, self._state.catalog, self._state.clock.now_ms()
         if settings.retention_ms is None and settings.retention_bytes is None:
             return
@@ -180,8 +193,9 @@ class Retention:
         if moved or released:
             self._state.tell(part)
 
-    def _local_target(self, view: PartitionView, *, everything: bool) -> int:
-        copies = self._copies(view)
+    def _local_target(self, view: PartitionView, *, everything: bool, lost: Collection[Uuid] | None = None) -> int:
+        """*lost* replaces the recorded losses."""
+        copies = self._copies(view) if lost is None else ahead.copies(self._state.catalog, view, lost)
         return local_start_target(
             view,
             [(one.base, one.next_base) for one in copies],

@@ -13,7 +13,7 @@ from tierd.base.ids import PartitionId, Uuid
 from tierd.config.state_files import PAUSED
 from tierd.remote import owner
 from tierd.remote.errors import ClaimLost
-from tierd.remote.failures import Operation, printable
+from tierd.remote.failures import Operation, error_text, printable
 from tierd.remote.heads import Head
 from tierd.remote.open import Bucket
 from tierd.remote.view import Claim, ClaimState, RemotePartition
@@ -39,7 +39,7 @@ UNCLAIMED = Claim(state=ClaimState.PENDING, epoch=0, detail="not opened yet")
 
 
 def pending_detail(url: str, error: BaseException) -> str:
-    return f"cannot claim {url}: {printable(str(error))}"
+    return f"cannot claim {url}: {printable(error_text(error))}"
 
 
 @dataclass(slots=True)
@@ -65,6 +65,8 @@ class TierState:
     """Monotonic time at which the last LIST began that showed the bucket as ours."""
     ownership_error: str | None = None
     """Why the last ownership check failed; None after a successful one."""
+    full_bucket_epoch: int | None = None
+    """While the claim is pending only because the bucket is full: the epoch of this catalog's previous run."""
     failures: FailureTracker = field(default_factory=FailureTracker)
     refusals: Refusals = field(init=False)
     paused: Pause | None = field(init=False)
@@ -99,8 +101,9 @@ class TierState:
         topic = view.name.topic if view is not None else row.topic if row is not None else str(part.topic_id)
         self.failures.failed(operation, error, part, topic=topic, partition=part.partition)
 
-    def claim_failed(self, error: BaseException) -> None:
+    def claim_failed(self, error: BaseException, full_bucket_epoch: int | None = None) -> None:
         """An attempt to claim or enter the bucket failed. A pending claim shows *error* as its detail."""
+        self.full_bucket_epoch = full_bucket_epoch
         self.failures.failed(Operation.CLAIM, error)
         if self.claim.state is ClaimState.PENDING and self.run is not None:  # before that, `open` reports it
             self.set_claim(replace(self.claim, detail=pending_detail(self.bucket.url, error)))

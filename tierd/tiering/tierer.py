@@ -44,6 +44,7 @@ from tierd.tiering.retention import Retention
 from tierd.tiering.room import Room
 from tierd.tiering.rotation import Rotation
 from tierd.tiering.seeds import seed_from, seed_of
+from tierd.tiering.space_reclaimer import SpaceReclaimer
 from tierd.tiering.state import TierState
 from tierd.tiering.status import sentences, statuses
 from tierd.tiering.sweep import Sweep
@@ -92,6 +93,7 @@ class Tierer:
         self.copying = Copying(self.state, self.publisher.is_told, self._copied, self._passed)
         self.room = Room(options.disk_evict_bytes, clock, self._disk.free_bytes)
         self.retention = Retention(self.state, self.publisher, self.copying.wake, self.room.scarce)
+        self.reclaimer = SpaceReclaimer(self.state, self.retention, self.publisher)
         self.dropping = Dropping(self.state, self.copying, self.retention, self._disk)
         self.verbs = Verbs(self.state, self.copying, self.retention, self.publisher)
         self.rotation = Rotation(self.state)
@@ -122,6 +124,7 @@ class Tierer:
             retry_ms=options.retry_ms,
             blocking=state.blocking,
             on_settled=self._settled,
+            on_error=state.claim_failed,
         )
         try:
             taken = await self._claiming.begin()
@@ -210,7 +213,7 @@ class Tierer:
             (self._look_at_owner, options.owner_interval_ms),
             (self.publisher.tick, options.remote.head_interval_ms),
             (self.retention.tick, options.retention_interval_ms),
-            (self.retention.deleting.tick, options.delete_interval_ms),
+            (self.delete_expired, options.delete_interval_ms),
             (self.retention.room_tick, options.room_look_ms),
             (self.sweep.tick, options.sweep_look_ms),
             (self.check.tick, options.verify_look_ms),
@@ -228,6 +231,10 @@ class Tierer:
     async def _look_at_owner(self) -> None:
         """An owner that has nothing to copy learns of a take-over, too: until then it takes records."""
         await self.state.owned(self.state.options.owner_interval_ms // 2)
+
+    async def delete_expired(self) -> None:
+        await self.retention.deleting.tick()
+        await self.reclaimer.tick()
 
     async def _look_at_settings(self) -> None:
         if self.state.held:

@@ -121,21 +121,21 @@ class Verbs:
         refused = unclaimed(self._state.claim) if verb == "copy" else await self._may_not_evict()
         if refused is not None:
             return refused
-        rows = []
+        rows, damaged = [], []
         segments: Sequence[SegmentView]
         try:
             for view in list(self._state.views.values()):
                 if verb == "copy":
                     segments = (*self._copying.mends(view.id), *self._copying.plan(view.id, roll=roll).segments)
                 else:
-                    segments = await self._retention.evictable(view.id)
+                    segments, fault = await self._retention.evictable(view.id)
+                    if fault is not None:
+                        damaged.append(self._row(view, Waiting("lost", fault)))
                 if segments:
                     rows.append(_planned(view, segments))
         except BUCKET_ERRORS as error:
             return VerbResult(outcome=outcome_of(error), detail=printable(str(error)))
-        left = self._left()
-        if verb == "evict":
-            left = [row for row in left if row.waiting.reason == "lost"]
+        left = self._left() if verb == "copy" else damaged
         outcome, detail = _lost_or_done(left)
         if not await self._answers():
             outcome, detail = Outcome.UNAVAILABLE, self._state.why_not_owned
@@ -276,9 +276,12 @@ class Verbs:
                 continue
             if waiting.reason != "lost" and not self._copying.uncopied(part):
                 continue
-            row = self._state.catalog.partition(part)
-            rows.append(VerbRow(part, view.name.topic, row.copied_to if row else None, waiting))
+            rows.append(self._row(view, waiting))
         return rows
+
+    def _row(self, view: PartitionView, waiting: Waiting) -> VerbRow:
+        row = self._state.catalog.partition(view.id)
+        return VerbRow(view.id, view.name.topic, row.copied_to if row else None, waiting)
 
     # --- evict -------------------------------------------------------------------------------------------------------
     async def evict(self, report: Report) -> VerbResult:

@@ -1,0 +1,130 @@
+"""No command writes anything with --dry-run. The commands are discovered, so a new one is covered automatically."""
+
+import hashlib
+import shutil
+import sqlite3
+from contextlib import closing
+
+import click
+import pytest
+
+from kit import tiers, traffic
+from kit.cli import tierd
+from kit.daemon import running
+from kit.golden import golden
+from tierd.base.exits import Exit
+from tierd.cli.main import group
+from tierd.config.state_files import USAGE
+
+pytestmark = pytest.mark.e2e
+
+IDLE = ("local.retention.ms=-1", "log.retention.check.interval.ms=1d", "remote.sweep.interval.ms=0")
+
+
+def dry_run_commands(command=group, path=()):
+    if isinstance(command, click.Group):
+        context = click.Context(command)
+        for name in command.list_commands(context):
+            yield from dry_run_commands(command.get_command(context, name), (*path, name))
+    elif any("--dry-run" in parameter.opts for parameter in command.params):
+        yield " ".join(path)
+
+
+def arguments(root):
+    """Argument lists by command. A command that is not listed gets --data only."""
+    place, remote = ("--data", root / "data"), ("--remote", f"file:{root / 'bucket'}")
+    return place, {
+        "copy": [(*place, "--wait"), (*place, "--roll")],
+        "sweep": [(*place, "--purge-versions")],
+        "retention": [place, remote],
+        "gaps accept": [("people-0", "--why", "test", *place)],
+        "relocate": [(*place, "--remote", f"file:{root / 'copy'}")],
+        "restore": [(*remote, "--to", root / "restored")],
+        "import": [("--from", root / "kafka", "--state", root / "import", *remote)],
+        "export-metadata": [(*remote, "--to", root / "exported", "--partitions", "1")],
+        "users add": [("bob", "--password-file", root / "password", *place)],
+        "users remove": [("alice", *place)],
+    }
+
+
+def snapshot(root):
+    """The content of every file. Left out: the daemon's log, and the request counters, which also count reads."""
+    found = {}
+    for path in root.rglob("*"):
+        if path.name.endswith((".daemon.log", "-wal", "-shm")) or path.name == USAGE:
+            continue
+        if path.suffix == ".sqlite":
+            with closing(sqlite3.connect(path)) as database:
+                found[path] = list(database.iterdump())
+        elif path.is_file():
+            rewritten = path.stat().st_mtime_ns if root / "bucket" in path.parents else None
+            found[path] = hashlib.sha256(path.read_bytes()).digest(), rewritten
+        else:
+            found[path] = None
+    return found
+
+
+def run_all(capsys, root):
+    """Returns the results of each command."""
+    default, listed = arguments(root)
+    results, before = {}, snapshot(root)
+    for command in dry_run_commands():
+        for words in listed.get(command, [default]):
+            results.setdefault(command, []).append(tierd(capsys, *command.split(), *words, "--dry-run"))
+            assert snapshot(root) == before, f"`tierd {command} --dry-run` wrote something"
+    return results
+
+
+def add_segment(daemon, topic):
+    traffic.produce_confluent(daemon.address, topic, traffic.stream(topic, 0, 10, 100))
+    tiers.copy(daemon, roll=True)
+
+
+def damage(bucket):
+    """Remove the manifest of an evicted and of a local segment, and the data of an evicted one."""
+    manifests = sorted(bucket.glob("orders-*/0/*.rsm-manifest"))
+    manifests[0].unlink()
+    manifests[-1].unlink()
+    min(bucket.glob("people-*/0/*.log")).unlink()
+
+
+def test_dry_runs_write_nothing(tmp_path, capsys):
+    bucket, key = tmp_path / "bucket", tmp_path / "key.pem"
+    shutil.copytree(golden("kafka") / "clean" / "codec-none-0", tmp_path / "kafka" / "codec-none-0")
+    (tmp_path / "password").write_text("a password\n")
+    assert tierd(capsys, "keys", "add", key).code == 0
+    sets = [word for setting in IDLE for word in ("--set", setting)]
+    rounds = []
+    with running(tmp_path / "data", f"file:{bucket}", *sets) as daemon:
+        add_segment(daemon, "orders")
+        add_segment(daemon, "people")
+        tiers.evict(daemon)
+        add_segment(daemon, "orders")
+        traffic.produce_confluent(daemon.address, "orders", traffic.stream("orders", 20, 30, 100))
+        assert tierd(capsys, "users", "add", "alice", "--password-file", tmp_path / "password", *daemon.place).code == 0
+        daemon.stop()
+        shutil.copytree(bucket, tmp_path / "copy")
+        rounds.append(run_all(capsys, tmp_path))
+
+        encryption = (f"remote.encryption.key.files={key}", "remote.encryption.key.active=key")
+        daemon.extra = [*sets, *(word for setting in encryption for word in ("--set", setting))]
+        daemon.start()
+        tiers.copy(daemon)
+        rounds.append(run_all(capsys, tmp_path))
+
+        damage(bucket)
+        rounds.append(run_all(capsys, tmp_path))
+        (evicted,) = rounds[-1]["evict"]
+        assert evicted.code == Exit.PINNED
+        assert evicted.err.count(".rsm-manifest is not there any more") == 1
+        assert "would be evicted: 0 segments" in evicted.out
+
+        tierd(capsys, "evict", *daemon.place)  # records the losses, so that `gaps accept` has work
+        tierd(capsys, "copy", "--wait", *daemon.place)
+        rounds.append(run_all(capsys, tmp_path))
+        daemon.stop()
+        rounds.append(run_all(capsys, tmp_path))
+
+    for command in rounds[0]:
+        results = [result for one in rounds for result in one[command]]
+        assert any(result.code == Exit.DONE for result in results), (command, results)

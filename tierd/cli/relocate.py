@@ -1,0 +1,116 @@
+"""`tierd relocate`: points a state directory at a complete copy of its archive."""
+
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import Any
+
+import click
+
+from tierd.base.clock import SystemClock
+from tierd.base.errors import StartRefused, Usage
+from tierd.base.exits import Exit
+from tierd.base.ids import Uuid
+from tierd.broker.registry import Registry
+from tierd.cli.alone import alone_in
+from tierd.cli.places import dry_run_option, json_option, place_options
+from tierd.cli.screen import print_json, size
+from tierd.config.load import Options, load
+from tierd.config.model import Settings
+from tierd.config.state_files import ARCHIVE_DATA, CATALOG, COPIES, REGISTRY
+from tierd.daemon import remote_binding
+from tierd.daemon.state import archive_id, stored_remote
+from tierd.remote.failures import printable
+from tierd.remote.open import open_store
+from tierd.storage.disk import PosixDisk
+from tierd.tiering.catalog import Catalog
+from tierd.tiering.opening import ARCHIVE
+from tierd.tiering.relocation import check_copy
+
+_MAX_LISTED_PROBLEMS = 1000
+
+
+@click.command("relocate")
+@place_options
+@click.option("--remote", metavar="URL", help="The copy: s3://BUCKET/PREFIX/ or file:DIR. Default: remote.url of -c.")
+@click.option("--set", "sets", metavar="KEY=VALUE", multiple=True, help="Any setting; may be repeated.")
+@dry_run_option
+@json_option
+def relocate(
+    config: Path | None,
+    data: tuple[Path, ...],
+    state: Path | None,
+    remote: str | None,
+    sets: tuple[str, ...],
+    dry_run: bool,
+    as_json: bool,
+) -> int:
+    """Switch a stopped tierd to a complete copy of its archive, keeping topics, users and ACLs.
+
+    The copy must have the same archive id and every object that the catalog lists, with the same size. Neither bucket
+    is modified. The stored endpoint, region and CA bundle are replaced by those given here.
+
+    Exit code 1 if the copy is incomplete, 4 if it is another archive or tierd is running.
+    """
+    settings = load(Options(config=config, data=data, state=state, remote=remote, sets=sets))
+    if settings.remote.url is None:
+        raise Usage("no bucket given: pass the URL of the copy with --remote")
+    if not (settings.state_dir / REGISTRY).exists():
+        raise Usage(f"{settings.state_dir} is not a state directory: check --data, --state or -c")
+    with (
+        alone_in(settings.state_dir, "tierd is running: stop it first"),
+        closing(Registry.open(settings.state_dir / REGISTRY)) as registry,
+    ):
+        result = _check(settings, settings.remote.url, registry) | {"dry_run": dry_run}
+        if result["complete"] and not dry_run:
+            remote_binding.record_remote(registry, settings.remote, claimed=True)
+    if as_json:
+        print_json(result)
+    else:
+        _show(result)
+    return Exit.DONE if result["complete"] else Exit.FAILED
+
+
+def _check(settings: Settings, url: str, registry: Registry) -> dict[str, Any]:
+    state_dir, old_url = settings.state_dir, stored_remote(registry)
+    if old_url is None:
+        raise Usage(f"{state_dir} has no bucket yet: start tierd with --remote {url}")
+    if not (state_dir / CATALOG).exists():
+        raise StartRefused(f"{state_dir} has no catalog to check the copy against: run `tierd rebuild` first")
+    is_owner = not (state_dir / COPIES).exists() and not (state_dir / ARCHIVE_DATA).is_dir()
+    with ExitStack() as stack:
+        paths = [state_dir / name for name in (CATALOG, COPIES)]
+        catalogs = [stack.enter_context(closing(Catalog.open(path))) for path in paths if path.exists()]
+        known = next(filter(None, (catalog.get(ARCHIVE) for catalog in catalogs)), None)
+        if known is None and archive_id(registry) is not None:
+            raise StartRefused(f"the catalog in {state_dir} has not been loaded yet: run `tierd rebuild` first")
+        if known is None:
+            raise Usage(f"{state_dir} knows no archive id for {old_url}: there is nothing to relocate")
+        bucket = open_store(url, settings.remote, disk=PosixDisk(), clock=SystemClock())
+        stack.callback(bucket.store.close)
+        report = check_copy(bucket, Uuid.parse(known), catalogs, is_owner=is_owner)
+    return {
+        "old_url": old_url,
+        "url": url,
+        "archive_id": known,
+        "complete": not report.problems,
+        "partitions": report.partitions,
+        "segments": report.segments,
+        "bytes": report.bytes,
+        "problem_count": len(report.problems),
+        "problems": list(report.problems[:_MAX_LISTED_PROBLEMS]),
+    }
+
+
+def _show(result: dict[str, Any]) -> None:
+    for problem in result["problems"]:
+        click.echo(printable(problem), err=True)
+    if not result["complete"]:
+        click.echo(
+            f"not relocated: {result['url']} is not a complete copy ({result['problem_count']} problems); "
+            f"copy {result['old_url']} again while tierd is stopped",
+            err=True,
+        )
+        return
+    done = "would be relocated" if result["dry_run"] else "relocated"
+    contents = f"{result['partitions']} partitions, {result['segments']} segments, {size(result['bytes'])}"
+    click.echo(f"{done} from {result['old_url']} to {result['url']}: {contents}")

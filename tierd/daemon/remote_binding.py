@@ -1,0 +1,159 @@
+"""The bucket that a state directory belongs to, and the stored settings for connecting to it.
+
+Every start records its URL in the registry. The URL is binding only once the bucket has been claimed, so a mistyped
+one can be corrected. Only `tierd relocate` changes a binding URL.
+"""
+
+import json
+import logging
+import os
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from tierd.base.errors import StartRefused
+from tierd.broker.registry import Registry
+from tierd.config.model import ARCHIVE as ARCHIVE_MODE
+from tierd.config.model import WATCH, Remote, Settings
+from tierd.config.problem import without_credentials
+from tierd.config.state_files import CATALOG, COPIES, REGISTRY
+from tierd.daemon import state
+from tierd.storage.database import DatabaseDamaged, set_aside
+from tierd.tiering.catalog import Catalog
+from tierd.tiering.opening import ARCHIVE, HELD_EPOCH
+
+log = logging.getLogger(__name__)
+
+_CONNECTION, _CLAIMED = "remote.connection", "remote.claimed"
+_VARIABLES: Mapping[str, tuple[str, ...]] = {
+    "endpoint": ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"),
+    "region": ("AWS_DEFAULT_REGION",),
+    "ca_bundle": ("AWS_CA_BUNDLE",),
+    "path_style": (),
+}
+"""The stored fields of `remote.s3`, each with the environment variables that botocore reads in its place."""
+
+
+@dataclass(frozen=True, slots=True)
+class StoredRemote:
+    url: str
+    configured: Mapping[str, Any]
+    """Connection settings that came from the configuration, by field name."""
+    inherited: Mapping[str, Any]
+    """Those that came from the environment."""
+
+    def apply(self, remote: Remote) -> Remote:
+        """*remote* with the stored settings as defaults, unless it names another bucket.
+
+        Precedence: configuration, stored configuration, environment, stored environment.
+        """
+        if remote.url not in (None, self.url):
+            return remote
+        inherited = {name: value for name, value in self.inherited.items() if _from_environment(name) is None}
+        defaults = {
+            name: value
+            for name, value in {**inherited, **self.configured}.items()
+            if name in _VARIABLES and getattr(remote.s3, name) is None
+        }
+        if (bundle := defaults.pop("ca_bundle", None)) is not None and os.path.exists(bundle):
+            defaults["ca_bundle"] = Path(bundle)
+        return remote.model_copy(update={"url": self.url, "s3": remote.s3.model_copy(update=defaults)})
+
+
+def with_stored_remote(settings: Settings) -> Settings:
+    """*settings* with the state directory's URL and connection settings as defaults. Writes nothing.
+
+    Raises StartRefused if the registry is damaged or locked, OSError.
+    """
+    path = settings.state_dir / REGISTRY
+    if not path.exists():
+        return settings
+    registry = Registry.open(path)
+    try:
+        url, connection = state.stored_remote(registry), json.loads(registry.get(_CONNECTION) or "{}")
+    finally:
+        registry.close()
+    if url is None:
+        return settings
+    if connection.get("url") != url:  # an older version has recorded another URL since
+        connection = {}
+    stored = StoredRemote(url, connection.get("configured", {}), connection.get("inherited", {}))
+    return settings.model_copy(update={"remote": stored.apply(settings.remote)})
+
+
+def check_remote(registry: Registry, settings: Settings) -> None:
+    """Raise StartRefused if the state directory is bound to another bucket than that of *settings*.
+
+    If the recorded bucket was never claimed, discard what the catalog has read from it.
+    """
+    known, url, state_dir = state.stored_remote(registry), settings.remote.url, settings.state_dir
+    if known is None or known == url:
+        return
+    if is_bound(registry, settings):
+        move = "" if url is None else f". If {url} is a complete copy of the archive, run `tierd relocate` first"
+        raise StartRefused(
+            f"the archive of {state_dir} is in {known}, but this start was given {url or 'no --remote'}: "
+            f"start with --remote {known}{move}"
+        )
+    log.warning("replacing a bucket URL that was never claimed", extra={"old": known, "new": url or "none"})
+    if _catalog_has(state_dir / CATALOG, ARCHIVE):
+        set_aside(state_dir / CATALOG, "before")
+    state.remember_remote(registry, None)
+
+
+def is_bound(registry: Registry, settings: Settings) -> bool:
+    """Whether the recorded bucket may ever have been claimed. A missing or damaged catalog counts as yes."""
+    if settings.mode == ARCHIVE_MODE or state.archive_id(registry) is not None:
+        return True
+    if registry.get(_CLAIMED) == state.stored_remote(registry):
+        return True
+    file, key = (COPIES, ARCHIVE) if settings.mode == WATCH else (CATALOG, HELD_EPOCH)
+    return _catalog_has(settings.state_dir / file, key) is not False
+
+
+def record_remote(registry: Registry, remote: Remote, *, claimed: bool) -> None:
+    """Record the bucket of this start. Unconfirmed connection settings never replace those of a successful claim."""
+    if claimed and remote.url is not None:
+        store_remote(registry, remote)
+        _put(registry, _CLAIMED, remote.url)
+    elif remote.url is None or registry.get(_CLAIMED) != remote.url:
+        store_remote(registry, remote)
+
+
+def store_remote(registry: Registry, remote: Remote) -> None:
+    """Store the URL and the connection settings, replacing any earlier ones."""
+    configured: dict[str, object] = {}
+    inherited: dict[str, object] = {}
+    for name in _VARIABLES if remote.url is not None and remote.url.startswith("s3:") else ():
+        if (value := getattr(remote.s3, name)) is not None:
+            configured[name] = str(value) if isinstance(value, Path) else value
+        elif (value := _from_environment(name)) is not None:
+            inherited[name] = os.path.abspath(value) if name == "ca_bundle" else without_credentials(value)
+    connection = {"url": remote.url, "configured": configured, "inherited": inherited}
+    state.remember_remote(registry, remote.url)
+    _put(registry, _CONNECTION, json.dumps(connection))
+
+
+def _put(registry: Registry, key: str, value: str) -> None:
+    """Skips an unchanged value, so that a restart needs no free disk space."""
+    if registry.get(key) != value:
+        registry.put(key, value)
+
+
+def _from_environment(name: str) -> str | None:
+    return next(filter(None, map(os.environ.get, _VARIABLES.get(name, ()))), None)
+
+
+def _catalog_has(path: Path, key: str) -> bool | None:
+    """None if the catalog is missing or damaged."""
+    if not path.exists():
+        return None
+    try:
+        catalog = Catalog.open(path)
+    except DatabaseDamaged:
+        return None
+    try:
+        return catalog.get(key) is not None
+    finally:
+        catalog.close()

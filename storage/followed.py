@@ -20,7 +20,7 @@ from tierd.storage.context import LogContext
 from tierd.storage.epochs import EpochEntry
 from tierd.storage.errors import OffsetOutOfRange, ReadFailed
 from tierd.storage.followed_end import GrowingEnd
-from tierd.storage.followed_files import context_for_others, look_for_aborts, segments_in
+from tierd.storage.followed_files import context_for_others, look_for_aborts, measure_closed, segments_in
 from tierd.storage.indexing import IndexBuilder
 from tierd.storage.lineage import Lineage
 from tierd.storage.loader import LoadedLog
@@ -194,7 +194,7 @@ class FollowedLog(Log):
     def _look(self, files: FollowedPartition) -> GrowingEnd:
         """Find out which files there are."""
         context = self._context
-        found = segments_in(files.directories, self.topic_id, files.start, context)
+        found = segments_in(files.directories, self.topic_id, files.start, context, files.directory_identity)
         if not found:
             raise FileNotFoundError(f"{files.directories[0]}: no segment from offset {files.start} on is there")
         self._segments.restart(found[0])
@@ -223,8 +223,7 @@ class FollowedLog(Log):
     def _settle(self, at: int) -> bool:
         """Closed segments are as their owner has left them."""
         segment = self._segments[at]
-        found = segment.handle.path.stat()
-        segment.size_bytes, segment.append_ms = found.st_size, found.st_mtime_ns // 1_000_000
+        measure_closed(segment)
         segment.checked = True
         return True
 
@@ -346,5 +345,6 @@ def _must_look_anew(before: FollowedPartition, now: FollowedPartition) -> bool:
         now.leader_epoch != before.leader_epoch
         or now.high_watermark < before.high_watermark
         or now.directories != before.directories
+        or now.directory_identity != before.directory_identity
         or now.start < before.start
     )

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from tierd.base.errors import CorruptFile
 from tierd.storage.aborted import AbortedEntries
-from tierd.storage.header import HEADER_BYTES, LENGTH_END, MAGIC
+from tierd.storage.header import HEADER_BYTES, LENGTH_END, MAGIC, MAGIC_AT, MIN_BATCH_BYTES, parse_header
 from tierd.storage.index import ENTRY_BYTES as OFFSET_ENTRY_BYTES
 from tierd.storage.indexing import IndexBuilder
 from tierd.storage.log_read import has_time
@@ -123,14 +123,25 @@ def _batches(fd: int, position: int, end: int) -> Iterator[tuple[int, int, int, 
     """(position, size, first offset, last offset, largest timestamp) of each whole batch from *position* on. What is no
     batch ends it: somebody may be writing there."""
     window, start = b"", position
-    while position + HEADER_BYTES <= end:
-        if position + HEADER_BYTES > start + len(window):
+    while position + MIN_BATCH_BYTES <= end:
+        if min(position + HEADER_BYTES, end) > start + len(window):
             window, start = os.pread(fd, min(_WINDOW_BYTES, end - position), position), position
-            if len(window) < HEADER_BYTES:
+            if len(window) < min(HEADER_BYTES, end - position):
                 return
-        base, length, magic, delta, timestamp_ms = _HEAD.unpack_from(window, position - start)
-        size = length + LENGTH_END
-        if magic != MAGIC or size < HEADER_BYTES or delta < 0 or position + size > end:
+        if window[position - start + MAGIC_AT] < MAGIC:
+            try:
+                header = parse_header(window, position - start)
+            except CorruptFile:
+                return
+            base, size, delta, timestamp_ms = header.base_offset, header.size_bytes, 0, header.max_timestamp_ms
+        elif position + HEADER_BYTES <= end:
+            base, length, magic, delta, timestamp_ms = _HEAD.unpack_from(window, position - start)
+            size = length + LENGTH_END
+            if magic != MAGIC or size < HEADER_BYTES or delta < 0:
+                return
+        else:
+            return
+        if position + size > end:
             return
         yield position, size, base, base + delta, timestamp_ms
         position += size

@@ -12,9 +12,12 @@ from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
 from tierd.storage.aborted import AbortedEntries
 from tierd.storage.context import LogContext
+from tierd.storage.directory_identity import identify_directory
+from tierd.storage.fdcache import FdCache
 from tierd.storage.identity import topic_id_of
 from tierd.storage.indexcache import IndexCache
-from tierd.storage.names import Suffix, segment_file
+from tierd.storage.inspection import SegmentFiles, measure_segment, resolve_files
+from tierd.storage.names import Suffix
 from tierd.storage.recovery import build_indexes
 from tierd.storage.remaking import Remade, RemadeAborted, RemadeIndexes
 from tierd.storage.segment import Indexes, Segment
@@ -22,38 +25,73 @@ from tierd.storage.txn_rebuild import find_aborted
 from tierd.storage.txnindex import ENTRY_BYTES as TXN_ENTRY_BYTES
 
 _INTERVAL_BYTES = 4096
-_NAME_LENGTH = len(segment_file(0, Suffix.LOG))
+_TAIL_BYTES = 8
+"""A file that ends in this many zeros is checked for preallocated space."""
 
 
-def segments_in(directories: Iterable[Path], topic_id: Uuid, start: int, context: LogContext) -> list[Segment]:
-    """The segments whose `.log` begins at *start* or above, ascending, each where the first of *directories* has it.
+class _MarkedSegment(Segment):
+    """A segment with files that still have a `.swap` or `.deleted` name."""
 
-    A directory that is gone has none, nor has that of another topic, made since under the same name. Raises OSError.
+    __slots__ = ("marked_files",)
+
+    def __init__(self, files: SegmentFiles, fds: FdCache) -> None:
+        super().__init__(files.directory, files.base, fds)
+        self.marked_files = files
+        self.handle = fds.handle(files.path())
+
+    def path(self, suffix: Suffix) -> Path:
+        return self.marked_files.path(suffix)
+
+
+def segments_in(
+    directories: Iterable[Path], topic_id: Uuid, start: int, context: LogContext, identity: str | None = None
+) -> list[Segment]:
+    """Return the segments that begin at or after *start*, ascending, each from the first directory that has it.
+
+    The first directory is Kafka's. It is skipped if the topic was deleted and created again, which is detected by its
+    *identity* if one is given, and otherwise by *topic_id*. Raises OSError.
     """
-    first, found = segment_file(start, Suffix.LOG), dict[str, Path]()
-    for directory in directories:
-        if topic_id_of(directory) not in (None, topic_id):
+    found: dict[int, SegmentFiles] = {}
+    for number, directory in enumerate(directories):
+        try:
+            if number == 0 and not _belongs_to_topic(directory, topic_id, identity):
+                continue
+            listing = os.listdir(directory)
+        except FileNotFoundError:
             continue
-        stop = min(found, default="~")  # where an earlier directory has the log, a later one may have it cut otherwise
-        for name in _names(directory):
-            if (
-                len(name) == _NAME_LENGTH
-                and name.endswith(Suffix.LOG)
-                and first <= name < stop
-                and name[:20].isdecimal()
-            ):
-                found[name] = directory
-    segments = [Segment(found[name], int(name[:20]), context.fds) for name in sorted(found)]
+        files = resolve_files(directory, listing)
+        stop = min(found, default=None)  # a later directory may have the same offsets with other segment boundaries
+        found |= {base: files.segment(base) for base in files.bases if start <= base and (stop is None or base < stop)}
+    segments = [
+        _MarkedSegment(one, context.fds) if one.marks else Segment(one.directory, base, context.fds)
+        for base, one in sorted(found.items())
+    ]
     for segment in segments:
         look_for_aborts(segment)
     return segments
 
 
-def _names(directory: Path) -> list[str]:
-    try:
-        return os.listdir(directory)
-    except FileNotFoundError:
-        return []
+def _belongs_to_topic(directory: Path, topic_id: Uuid, identity: str | None) -> bool:
+    if identity is not None:
+        return identify_directory(directory).digest == identity
+    return topic_id_of(directory) in (None, topic_id)
+
+
+def measure_closed(segment: Segment) -> None:
+    """Set the size and append time of a closed segment, without any preallocated space. Raises OSError."""
+    with segment.handle.path.open("rb", buffering=0) as file:
+        stat = os.fstat(file.fileno())
+        tail = os.pread(file.fileno(), _TAIL_BYTES, max(stat.st_size - _TAIL_BYTES, 0))
+    segment.size_bytes, segment.append_ms = stat.st_size, stat.st_mtime_ns // 1_000_000
+    if tail and not any(tail):
+        files = (
+            segment.marked_files
+            if isinstance(segment, _MarkedSegment)
+            else SegmentFiles(segment.directory, segment.base)
+        )
+        extent = measure_segment(files)
+        if extent.damage is None:
+            segment.size_bytes = extent.valid_bytes
 
 
 def look_for_aborts(segment: Segment) -> None:

@@ -112,9 +112,10 @@ def test_topics_are_chosen_by_name_policy_and_rights(kafka: Kafka, tmp_path: Pat
     admin.create_acls([rule])[rule].result(START_S)
     with watching(kafka, tmp_path, "watch.topics.include=shop-*", "watch.topics.exclude=*-tmp", WEB) as watcher:
         wanted.must_be_archived(watcher)
-        says(watcher, "shop-secret: not archived, for this client lacks the right DescribeConfigs")
+        says(watcher, "not archived: the Kafka user in watch.client lacks the DescribeConfigs permission")
         until("health says so", lambda: "DescribeConfigs" in http(watcher, "/health"))
-        watcher.verb("copy", "--wait")
+        failures = json.loads(watcher.verb("copy", "--wait", "--json", expect=3).stdout)["failures"]
+        assert [failure["topic"] for failure in failures] == ["shop-secret"]
     assert {path.parts[-3][:-23] for path in (tmp_path / "bucket").rglob("*.log")} == {"shop-orders"}
 
 

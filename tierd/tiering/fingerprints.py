@@ -7,12 +7,13 @@ evidence that two logs are the same.
 import os
 import struct
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
 from tierd.remote.topic_ids import BatchFingerprint
 from tierd.storage import names
 from tierd.storage.header import DELETE_HORIZON, HEADER_BYTES, LENGTH_END, MAGIC
+from tierd.storage.inspection import resolve_files
 
 _PREFIX = struct.Struct(">qiIb")  # offset, length, CRC (v0, v1) or leader epoch (v2), magic
 _V2 = struct.Struct(">12xixIhi30xi")  # leader epoch, CRC, attributes, last offset delta, record count
@@ -24,12 +25,14 @@ _MAX_OFFSET = 2**63 - 1
 class FingerprintReader:
     """A view of the segments that one directory had when the reader was created. All methods raise OSError."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, bases: Sequence[int] | None = None) -> None:
+        """*bases* are the ascending base offsets of the segments. By default the directory is listed."""
         self._directory = directory
-        files = (names.parse_segment_file(name) for name in os.listdir(directory))
-        self._bases = sorted(
-            file.offset for file in files if file and file.suffix is names.Suffix.LOG and not file.mark
-        )
+        self._bases = resolve_files(directory).bases if bases is None else bases
+
+    def find_newest_base(self) -> int | None:
+        """Return the base offset of the newest segment that has a batch."""
+        return next((base for base in reversed(self._bases) if self._find_first([base])), None)
 
     def sample(self, *, include_last_batch: bool) -> tuple[BatchFingerprint, ...]:
         """Return the first batches of the oldest and the newest non-empty segment, in ascending offset order."""
@@ -84,7 +87,7 @@ class FingerprintReader:
         try:
             file = (self._directory / names.log_file(base)).open("rb", buffering=0)
         except FileNotFoundError:
-            return  # deleted by retention
+            return  # deleted by retention, or being replaced by compaction
         with file:
             file_bytes = os.fstat(file.fileno()).st_size
             while len(header := os.pread(file.fileno(), HEADER_BYTES, position)) >= _MIN_LEGACY_BYTES:

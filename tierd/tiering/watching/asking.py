@@ -35,11 +35,13 @@ class Asking:
 
     async def ask(self, also: Callable[[], set[PartitionId]]) -> None:
         """The ends of replicas that are written to, and of those that *also* gives once the leaders are known."""
-        on_disk = {replica.name.topic: replica.id.topic_id for replica in self.known.replicas.values()}
+        on_disk = {replica.name.topic: replica.kafka_topic_id for replica in self.known.replicas.values()}
         # Retention is at work where a topic counts as compacted: if it is so no more, these files are its last.
         doubted = {
             one.name.topic for one in self.known.replicas.values() if one.leaving and not self.known.is_wanted(one)
         }
+        # Without a topic id, a new directory is the only sign that a topic was created again with other settings.
+        doubted |= {one.name.topic for one in self.known.replicas.values() if one.is_provisional}
         try:
             self.known.topics = await self.aside(lambda: self.cluster.topics(on_disk, doubted))
         except ClusterSilent as error:

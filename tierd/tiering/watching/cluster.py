@@ -4,6 +4,7 @@ The ends come from the leaders themselves, with the epoch in which each one lead
 longer refuses to answer; until then it gives its old epoch.
 """
 
+from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
@@ -14,7 +15,8 @@ from confluent_kafka.admin import AdminClient, ConfigResource, ListOffsetsResult
 
 from tierd.base.clock import Clock
 from tierd.base.errors import TierdError, Usage
-from tierd.base.ids import TopicPartition, Uuid
+from tierd.base.ids import NO_ID, TopicPartition, Uuid
+from tierd.remote.failures import Failure, Operation
 from tierd.tiering.watching.values import ClusterTopic, Ends, Placement
 
 TIMEOUT_S: Final = 10.0
@@ -46,7 +48,10 @@ class Cluster:
         self._clock = clock
         self._timeout_s = timeout_s
         self._complaint = ""
-        self._denied: list[str] = []
+        self.denied: Collection[str] = ()
+        """Topics whose settings this client may not read."""
+        self.led_by: Mapping[int | None, frozenset[TopicPartition]] = {}
+        """All partitions of the cluster by leader, as of the last successful call of `topics`."""
         self._details: dict[str, _Details] = {}
         settings: dict[str, Any] = {**_OWN, **properties, "error_cb": self._complained}
         try:
@@ -59,7 +64,7 @@ class Cluster:
             self._complaint = error.str()
 
     # --- topics ------------------------------------------------------------------------------------------------------
-    def topics(self, on_disk: Mapping[str, Uuid], doubted: Collection[str] = ()) -> dict[str, ClusterTopic]:
+    def topics(self, on_disk: Mapping[str, Uuid | None], doubted: Collection[str] = ()) -> dict[str, ClusterTopic]:
         """Those of *on_disk* that the cluster has. Raises ClusterSilent.
 
         Ids and settings are asked for again after DETAILS_MS, at once where they are *doubted* or the id is another.
@@ -68,20 +73,32 @@ class Cluster:
             named = self._client.list_topics(timeout=self._timeout_s).topics
             there = {name: named[name] for name in on_disk if name in named and named[name].error is None}
             due = [name for name in there if name in doubted or self._must_ask(name, on_disk[name])]
-            self._denied = self._ask_details(due)
+            self.denied = frozenset(self._ask_details(due))
         except KafkaException as error:
-            self._client.poll(0)  # what its connections had to say
-            reason = self._complaint or _text(error)
-            raise ClusterSilent(f"no answer from the Kafka cluster at {self._where}: {reason}") from error
+            raise self._explain(error) from error
+        self.led_by = _group_by_leader(named)
         self._details = {name: details for name, details in self._details.items() if name in there}
         return {
             name: ClusterTopic(id=known.id, compacted=known.compacted, partitions=_placements(there[name]))
             for name, known in self._details.items()
         }
 
-    def _must_ask(self, name: str, on_disk: Uuid) -> bool:
+    def fetch_cluster_id(self) -> str:
+        """Raises ClusterSilent."""
+        try:
+            return str(self._client.list_topics(timeout=self._timeout_s).cluster_id)
+        except KafkaException as error:
+            raise self._explain(error) from error
+
+    def _explain(self, error: KafkaException) -> ClusterSilent:
+        self._client.poll(0)  # delivers connection errors to `_complained`
+        return ClusterSilent(f"no answer from the Kafka cluster at {self._where}: {self._complaint or _text(error)}")
+
+    def _must_ask(self, name: str, on_disk: Uuid | None) -> bool:
         known = self._details.get(name)
-        return known is None or known.id != on_disk or self._clock.monotonic_ms() - known.asked_ms >= DETAILS_MS
+        if known is None or (known.id != NO_ID and on_disk not in (None, known.id)):
+            return True
+        return self._clock.monotonic_ms() - known.asked_ms >= DETAILS_MS
 
     def _ask_details(self, names: Sequence[str]) -> list[str]:
         """Gives those about which it may not ask."""
@@ -106,9 +123,9 @@ class Cluster:
             self._details[name] = _Details(self._clock.monotonic_ms(), topic_id, "compact" in policy, delay_ms)
         return denied
 
-    def hindrances(self) -> Iterator[str]:
-        if self._denied:
-            yield f"{_some(self._denied)}: not archived, for this client lacks the right DescribeConfigs"
+    def list_failures(self) -> list[Failure]:
+        reason = "the Kafka user in watch.client lacks the DescribeConfigs permission on this topic"
+        return [Failure(operation=Operation.ARCHIVE, error=reason, topic=topic) for topic in sorted(self.denied)]
 
     def notes(self) -> Iterator[str]:
         """What puts records of some topics at risk, in sentences."""
@@ -153,6 +170,14 @@ class Cluster:
 
 def _some(names: Sequence[str]) -> str:
     return f"topic {names[0]}" + (f" and {len(names) - 1} more" if names[1:] else "")
+
+
+def _group_by_leader(topics: Mapping[str, TopicMetadata]) -> dict[int | None, frozenset[TopicPartition]]:
+    led: dict[int, list[TopicPartition]] = defaultdict(list)
+    for name, topic in topics.items():
+        for number, partition in topic.partitions.items():
+            led[partition.leader].append(TopicPartition(name, number))
+    return {leader: frozenset(partitions) for leader, partitions in led.items()}
 
 
 def _placements(topic: TopicMetadata) -> dict[int, Placement]:

@@ -13,7 +13,7 @@ from tierd.base.errors import CorruptFile
 from tierd.remote.open import Bucket
 from tierd.storage import names
 from tierd.storage.aborted import AbortedEntries
-from tierd.storage.header import HEADER_BYTES, parse_header
+from tierd.storage.scan import read_header
 from tierd.storage.txnindex import encode_txn_index
 from tierd.storage.view import SegmentView
 from tierd.tiering.restore.pieces import piece_below, whole
@@ -101,7 +101,7 @@ def _position(fd: int, segment: SegmentView, start: int, where: str) -> int:
     """Where the first batch lies that begins at or behind *start*."""
     position = 0
     while position < segment.size_bytes:
-        header = parse_header(os.pread(fd, HEADER_BYTES, position), 0, where)
+        header = read_header(fd, position, where)
         if header.base_offset >= start:
             return position
         if header.next_offset > start:

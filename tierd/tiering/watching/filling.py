@@ -14,6 +14,7 @@ from functools import partial
 
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId, TopicPartition
+from tierd.remote.failures import Operation
 from tierd.tiering.archive.survey import Survey
 from tierd.tiering.watching.filler import Filler
 from tierd.tiering.watching.given_up import GivenUp
@@ -57,6 +58,7 @@ class Filling:
         self._due_ms = {
             hole: self._due_ms.get(hole, now_ms + exchange_ms * self.between(*hole[2].value)) for hole in found
         }
+        self.state.failures.retain(Operation.UPLOAD, found)
         for hole, work in found.items():
             if self._due_ms[hole] <= now_ms and self._may_copy:
                 del self._due_ms[hole]
@@ -65,6 +67,15 @@ class Filling:
                 except (TierdError, OSError) as error:
                     facts = {"partition": str(hole[0]), "start": hole[1]}
                     log.warning("what the bucket lacks is not filled in yet: %s", error, extra=facts)
+                    self._record_failure(hole, error)
+                else:
+                    self.state.failures.succeeded(Operation.UPLOAD, hole)
+
+    def _record_failure(self, hole: _Hole, error: Exception) -> None:
+        part = hole[0]
+        name, head = self.pins.names.get(part), self.survey.heads.get(part)
+        topic = name.topic if name is not None else head.topic if head is not None else None
+        self.state.failures.failed(Operation.UPLOAD, error, hole, topic=topic, partition=part.partition)
 
     async def now(self) -> None:
         """For `tierd copy --wait`: without waiting for others. Raises TierdError, OSError."""

@@ -14,14 +14,19 @@ from tierd.base.errors import DiskFull
 from tierd.base.ids import PartitionId
 from tierd.storage.view import FollowedPartition
 from tierd.tiering.watching.asking import Asking
+from tierd.tiering.watching.assigned_ids import IdResolver
 from tierd.tiering.watching.filling import Filling
 from tierd.tiering.watching.keeping import Keeping
 from tierd.tiering.watching.known import Known
 from tierd.tiering.watching.leading import Leading
 from tierd.tiering.watching.telling import Telling, followed
+from tierd.tiering.watching.unarchived import UnarchivedPartitions
 from tierd.tiering.watching.values import Ends
 
 log = logging.getLogger(__name__)
+
+_CATCH_UP_ATTEMPTS = 10
+_CATCH_UP_PAUSE_S = 0.5
 
 Step = Callable[[], Awaitable[object]]
 
@@ -35,11 +40,14 @@ class Following:
     asking: Asking
     leading: Leading
     filling: Filling
+    ids: IdResolver
+    unarchived: UnarchivedPartitions
     telling: Telling = field(default_factory=Telling)
     """Of what the broker's process serves."""
     asked: asyncio.Event = field(default_factory=asyncio.Event)
     """Wakes the stages that need the bucket."""
     _one_question: asyncio.Lock = field(default_factory=asyncio.Lock)
+    _resolving: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     async def run(self, pause: Step, after_lead: Step) -> None:
         """Until it is cancelled, with a *pause* between two looks at the disk. Raises what nobody expected."""
@@ -49,14 +57,30 @@ class Following:
         async with asyncio.TaskGroup() as stages:
             stages.create_task(_stage(pause, [self.keep], kept))
             stages.create_task(_stage(partial(_turn, kept), [self.ask], asked))
-            stages.create_task(_stage(partial(_turn, asked), [self.leading.lead, after_lead], led))
+            stages.create_task(_stage(partial(_turn, asked), [self.resolve_ids, self.leading.lead, after_lead], led))
             stages.create_task(_stage(partial(_turn, led), [self.filling.look]))
 
     async def look(self) -> None:
         """Now, one after the other: the copier sees all that has closed so far."""
         await self.keep()
         await self.ask()
+        await self.resolve_ids()
         await self.leading.lead()
+
+    async def catch_up(self) -> None:
+        """Like `look`, but wait briefly for partitions in a transient state, then report those that remain in it."""
+        for attempt in range(_CATCH_UP_ATTEMPTS):
+            await asyncio.sleep(_CATCH_UP_PAUSE_S if attempt else 0)
+            await self.look()
+            if self.asking.silence or not self.unarchived.has_unreported():
+                break
+        self.unarchived.end_grace_periods()
+
+    async def resolve_ids(self) -> None:
+        async with self._resolving:
+            if await self.ids.resolve():
+                await self.keep()
+                await self.ask()
 
     async def keep(self) -> None:
         await self.asking.aside(partial(self.keeping.look, dict(self.asking.book.known)))
@@ -70,6 +94,7 @@ class Following:
             if self.keeping.ripe(self.asking.book.known):
                 await self.keep()
             self.telling.tell(self._followed())
+            self.unarchived.refresh()
 
     async def tail(self, parts: Iterable[PartitionId]) -> dict[PartitionId, Ends]:
         """The ends of *parts* that have moved; the caller tells the broker's process."""
@@ -86,17 +111,13 @@ class Following:
                 yield followed(replica, self.keeping.pins.stock(part), ends, partitions)
 
     def hindrances(self) -> list[str]:
-        """What keeps records from being pinned or copied, in sentences."""
-        return [
-            *filter(None, [self.asking.silence]),
-            *self.asking.cluster.hindrances(),
-            *self.keeping.hindrances(),
-            *self.leading.hindrances(),
-        ]
+        """Problems that degrade health, apart from unarchived partitions."""
+        return [*filter(None, [self.asking.silence]), *self.keeping.hindrances()]
 
     def notes(self) -> list[str]:
-        """Those, and what else people should know."""
-        return [*self.hindrances(), *self.asking.cluster.notes(), *self.keeping.notes(), *self.filling.notes()]
+        """Those problems, and other information for the operator."""
+        sources = (self.asking.cluster, self.keeping, self.filling, self.ids)
+        return [*self.hindrances(), *(note for source in sources for note in source.notes())]
 
 
 async def _turn(woken: asyncio.Event) -> None:

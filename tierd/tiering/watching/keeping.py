@@ -5,10 +5,12 @@ import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from itertools import chain
 
 from tierd.base.errors import DiskFull
-from tierd.base.ids import PartitionId
+from tierd.base.ids import PartitionId, TopicPartition
 from tierd.base.spans import Span
+from tierd.remote.failures import Failure, Operation
 from tierd.remote.heads import Gap, Head
 from tierd.tiering.watching.given_up import GivenUp
 from tierd.tiering.watching.holes import outdated_from
@@ -16,7 +18,7 @@ from tierd.tiering.watching.known import Known
 from tierd.tiering.watching.log_dirs import LogDirs
 from tierd.tiering.watching.offline import read_epochs
 from tierd.tiering.watching.pins import OnlyHere, Pins, oldest
-from tierd.tiering.watching.scan import scan
+from tierd.tiering.watching.scan import partition_of, scan
 from tierd.tiering.watching.state import WatchState
 from tierd.tiering.watching.values import Ends, Replica
 
@@ -24,6 +26,9 @@ log = logging.getLogger(__name__)
 
 _ALL_MS = 300_000
 _NAMED = 5
+_CANNOT_PIN = "cannot pin closed segments"
+_Failures = dict[tuple[str, TopicPartition | None], str]
+"""The error by failed action and partition."""
 _WHY = "given up for lack of room: Kafka had deleted them before the bucket had them"
 
 
@@ -52,7 +57,7 @@ class Keeping:
     """The leader epoch in which each replica was pinned last."""
     _all_ms: int = 0
     """Monotonic time at which all replicas are looked at again: the bucket may have lost what it had."""
-    _failures: dict[str, str] = field(default_factory=dict)
+    _failures: _Failures = field(default_factory=dict)
     _one: threading.Lock = field(default_factory=threading.Lock)
 
     @property
@@ -62,19 +67,21 @@ class Keeping:
     def look(self, ends: Mapping[PartitionId, Ends]) -> None:
         """*ends* were known to be those of the replicas before this call: what it finds below them is stable."""
         with self._one:
-            known, failures = self.known, dict[str, str]()
+            known, failures = self.known, _Failures()
             if self.log_dirs.renew():
                 self._all_ms = 0
-            known.look = scan(known.look, self.pins.places, wanted=known.wants, now_ms=self.state.clock.now_ms())
+            now_ms, places = self.state.clock.now_ms(), self.pins.places
+            known.look = scan(known.look, places, wanted=known.wants, now_ms=now_ms, assigned_ids=known.assigned_ids)
+            self._transfer_pins(failures)
             for replica in known.look.replicas.gone:
                 self.pins.left_behind(replica.id)
                 self._epochs.pop(replica.id, None)
             self._rescued.intersection_update(known.look.replicas.removed)
             for replica in set(known.look.replicas.removed) - self._rescued:
-                with self._trying("closed segments are not kept yet", failures):
+                with self._trying(_CANNOT_PIN, failures, replica.name):
                     self._rescue(replica, ends.get(replica.id))
             for part in self._to_pin(ends):
-                with self._trying("closed segments are not kept yet", failures):
+                with self._trying(_CANNOT_PIN, failures, known.replicas[part].name):
                     self._pin(part, ends.get(part))
             for part in self.pins.parts:
                 with self._trying("what the bucket has is kept for longer", failures):
@@ -86,6 +93,17 @@ class Keeping:
             with self._trying("the room that pins take is not looked after", failures):
                 self._make_room()
             self._failures = failures
+
+    def _transfer_pins(self, failures: _Failures) -> None:
+        """Move pins from a provisional id, or from Kafka's id, to the id under which the replica is archived."""
+        replicas, pinned = self.known.look.replicas, set(self.pins.parts)
+        for replica in (*replicas.by_id.values(), *replicas.removed) if pinned else ():
+            former = {PartitionId(topic_id, replica.id.partition) for topic_id in replica.local_topic_ids}
+            for old in (former - {replica.id}) & pinned:
+                with self._trying(_CANNOT_PIN, failures, replica.name):
+                    self.pins.transfer(old, replica)
+                    self._due.add(replica.id)
+                    pinned.remove(old)
 
     def ripe(self, ends: Mapping[PartitionId, Ends]) -> set[PartitionId]:
         """Partitions with pins that a look with *ends* would find stable, or that an election may have dropped; and
@@ -177,11 +195,21 @@ class Keeping:
         return sum(one.disk_bytes for one in self._only_here)
 
     def hindrances(self) -> Iterator[str]:
-        yield from (f"{what}: {why}" for what, why in self._failures.items())
-        yield from self.log_dirs.left_out.values()
-        yield from (f"{path} cannot be looked at: {why}" for path, why in self.known.look.replicas.failed.items())
-        for folder in sorted({one.folder for one in self._only_here if not one.stable})[:_NAMED]:
-            yield f"{folder} has segments that the cluster was never heard to call stable: see watch.pin.vouched"
+        """Problems that do not concern the archiving of a particular partition."""
+        yield from (f"{action}: {error}" for (action, name), error in self._failures.items() if name is None)
+
+    def list_failures(self) -> Iterator[Failure]:
+        """Partitions and log directories whose segments cannot be read, pinned or confirmed."""
+        for (action, name), error in self._failures.items():
+            if name is not None:
+                yield _make_failure(f"{action}: {error}", name)
+        yield from (_make_failure(reason, None) for reason in self.log_dirs.left_out.values())
+        for path, error in self.known.look.replicas.failed.items():
+            name = None if path in self.pins.places else partition_of(path.name)
+            yield _make_failure(f"cannot read {path}: {error}", name)
+        for part, folder in dict.fromkeys((one.part, one.folder) for one in self._only_here if not one.stable):
+            reason = f"{folder} has segments that the cluster never confirmed as committed; see watch.pin.vouched"
+            yield _make_failure(reason, TopicPartition(folder.parent.name, part.partition))
 
     def notes(self) -> Iterator[str]:
         if self._only_here:
@@ -192,11 +220,17 @@ class Keeping:
             yield f"topic {topic} has become compacted, and is archived no further without watch.compacted=true"
 
     @contextmanager
-    def _trying(self, otherwise: str, failures: dict[str, str]) -> Iterator[None]:
-        """One partition's trouble stops no other."""
+    def _trying(self, action: str, failures: _Failures, name: TopicPartition | None = None) -> Iterator[None]:
+        """Record an error instead of raising it, so that one partition cannot stop the others."""
         try:
             yield
         except (DiskFull, OSError) as error:
-            if otherwise not in self._failures and otherwise not in failures:
-                log.warning("%s: %s", otherwise, error)
-            failures[otherwise] = str(error)
+            if all(action != known for known, _ in chain(self._failures, failures)):
+                log.warning("%s: %s", action, error)
+            failures[action, name] = str(error)
+
+
+def _make_failure(reason: str, name: TopicPartition | None) -> Failure:
+    if name is None:
+        return Failure(operation=Operation.ARCHIVE, error=reason)
+    return Failure(operation=Operation.ARCHIVE, error=reason, topic=name.topic, partition=name.partition)

@@ -8,6 +8,7 @@ import logging
 import os
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId
@@ -17,6 +18,7 @@ from tierd.remote.errors import ClaimLost
 from tierd.storage import names
 from tierd.tiering.archive.survey import Survey
 from tierd.tiering.copying import Copying
+from tierd.tiering.fingerprints import FingerprintReader
 from tierd.tiering.options import TopicState
 from tierd.tiering.publish import Publisher
 from tierd.tiering.watching.known import Known
@@ -30,9 +32,20 @@ from tierd.tiering.watching.views import in_a_row
 
 log = logging.getLogger(__name__)
 
-_NAMED = 5
 _AT_ONCE = 4
 """Partitions that are taken at the same time: half of the threads that wait for the bucket."""
+
+
+class Blocker(NamedTuple):
+    """Why a partition that this broker leads is not archived."""
+
+    reason: str
+    is_transient: bool
+    """Whether this is normal for a short time during a leader election."""
+
+
+class NoLeaderEpochs(TierdError):
+    """The log is in message format v0 or v1. Watch mode needs leader epochs to detect truncation."""
 
 
 @dataclass(slots=True)
@@ -48,9 +61,10 @@ class Leading:
     survey: Survey
     publisher: Publisher
     copying: Copying
+    is_confirmed: Callable[[Replica], bool]
+    """See `IdResolver`."""
+    blockers: dict[PartitionId, Blocker] = field(default_factory=dict)
     _shown: dict[PartitionId, Showing] = field(default_factory=dict)
-    _stuck: dict[PartitionId, str] = field(default_factory=dict)
-    """Why the last round could not take or show it."""
     _failing: Doubling = field(default_factory=Doubling)
     _one: asyncio.Lock = field(default_factory=asyncio.Lock)
 
@@ -65,6 +79,9 @@ class Leading:
             replica, term, ends = self.known.replicas.get(part), self.state.led.get(part), self.ends.get(part)
             if not (replica and term and ends and self.known.leads(replica) and ends.leader_epoch == term.epoch):
                 self._end(part)
+        if self.blockers:
+            mine = {one.id for one in self._mine()}
+            self.blockers = {part: blocker for part, blocker in self.blockers.items() if part in mine}
 
     async def lead(self) -> None:
         """Take what the broker has begun to lead, and let the copier see what there is. Raises DiskFull."""
@@ -72,7 +89,7 @@ class Leading:
             self.resign()
             if not self.state.held:
                 return
-            due = iter([one for one in self._mine() if one.id not in self._shown])
+            due = iter([one for one in self._mine() if one.id not in self._shown and self.is_confirmed(one)])
             await asyncio.gather(*(self._begin_each(due) for _ in range(_AT_ONCE)))
             for part in list(self._shown):
                 await self.show(part)
@@ -87,10 +104,10 @@ class Leading:
         try:
             view = await showing.view(ends, self.known.replicas.get(part, showing.replica).bases[0])
         except (TierdError, OSError) as error:
-            self._note(part, f"{showing.replica.name} cannot be copied yet: {error}")
+            self._note(showing.replica, error)
             return
         self._failing.well(part)
-        self._stuck.pop(part, None)
+        self.blockers.pop(part, None)
         if view is not None and self._shown.get(part) is showing:
             state.views[part] = view
             self.copying.wake(part)
@@ -108,7 +125,7 @@ class Leading:
             try:
                 taken = await self._take(replica, ends.leader_epoch)
             except (TierdError, OSError) as error:
-                self._note(part, f"{replica.name} is not archived from here yet: {error}")
+                self._note(replica, error)
                 self._end(part)
                 continue
             folder = self.state.options.state_dir / CUTS / str(part)
@@ -122,8 +139,11 @@ class Leading:
         """Raises TierdError, OSError."""
         state, part, name = self.state, replica.id, replica.name
         epochs = await state.blocking(lambda: read_epochs(replica.directory))
-        if not epochs or epochs[-1].epoch != epoch:
-            raise ClaimLost(f"its log is not in leader epoch {epoch}")
+        if not epochs:
+            await state.blocking(lambda: _require_current_format(replica))
+            raise ClaimLost(f"{replica.directory / names.LEADER_EPOCH_CHECKPOINT} is missing, empty or unreadable")
+        if epochs[-1].epoch != epoch:
+            raise ClaimLost(f"the cluster reports leader epoch {epoch}, but the log is in epoch {epochs[-1].epoch}")
         await self.publisher.forget(part)
         taking = Taking(state.bucket, state.catalog, state.now_ms, state.options.age_guard_ms)
         taken = await state.blocking(lambda: taking.take(name, part, epoch, epochs))
@@ -134,7 +154,9 @@ class Leading:
         if head is not None and (head.epoch, head.node) == (epoch, state.node):
             return taken  # no other leader has been there since
         if not await self.publisher.heads([part]):
-            raise ClaimLost("its head could not be written")
+            raise ClaimLost(
+                f"cannot write the partition head: {self.publisher.last_error or 'another writer changed it'}"
+            )
         return await state.blocking(lambda: taking.again(name, part, taken, epochs))
 
     def _first_offset(self, replica: Replica) -> int:
@@ -159,30 +181,33 @@ class Leading:
         topic, known = self.known.topics[first.name.topic], self.state.catalog.topic(part.topic_id)
         now = TopicState(
             topic=first.name.topic,
-            topic_id=topic.id,
+            topic_id=part.topic_id,
             partitions=len(topic.partitions),
             config={"cleanup.policy": "compact"} if topic.compacted else {},
-            created_ms=_made_ms(first) if known is None else known[0].created_ms,
+            created_ms=_made_ms(first, self.state.clock.now_ms()) if known is None else known[0].created_ms,
             adopted=True,
         )
         if known is None or known[0] != now:
             self.state.catalog.set_topic(now)
 
-    def hindrances(self) -> list[str]:
-        """Of the first few that are led here and not copied."""
-        mine = {one.id for one in self._mine()} if self._stuck else set()
-        self._stuck = {part: why for part, why in self._stuck.items() if part in mine}
-        return list(self._stuck.values())[:_NAMED]
-
-    def _note(self, part: PartitionId, text: str) -> None:
-        self._stuck[part] = text
-        if (times := self._failing.failed(part)) is not None:
-            log.warning("%s", text, extra={"times": times})
+    def _note(self, replica: Replica, error: Exception) -> None:
+        self.blockers[replica.id] = Blocker(str(error), is_transient=isinstance(error, ClaimLost | FileNotFoundError))
+        if (times := self._failing.failed(replica.id)) is not None:
+            log.warning("partition is not archived: %s", error, extra={"partition": str(replica.name), "times": times})
 
 
-def _made_ms(replica: Replica) -> int:
-    """When Kafka made the partition's directory; 0: it has just gone."""
+def _require_current_format(replica: Replica) -> None:
+    """Blocking. Raises NoLeaderEpochs, OSError."""
+    batches = FingerprintReader(replica.directory, replica.bases).sample(include_last_batch=False)
+    if batches and batches[-1].leader_epoch is None:
+        raise NoLeaderEpochs(
+            "its messages are in format v0 or v1, which has no leader epochs; archive it with `tierd import`"
+        )
+
+
+def _made_ms(replica: Replica, now_ms: int) -> int:
+    """When Kafka created the partition's directory. Without `partition.metadata`, when it was first archived."""
     try:
         return os.stat(replica.directory / names.PARTITION_METADATA).st_mtime_ns // 1_000_000
     except FileNotFoundError:
-        return 0
+        return 0 if replica.has_topic_id else now_ms

@@ -29,6 +29,7 @@ class LogDirs:
         self._locks: dict[Path, DirectoryLock] = {}
         self.pins = Pins(disk, Links(disk) if by_links else Descriptors(disk))
         self.cluster_id = ""
+        """Empty if `meta.properties` has none, as before Kafka 2.4."""
         self.left_out: Mapping[Path, str] = {}
         """Why, in a sentence."""
         self._take_up_all(excused=(OSError, CorruptFile))
@@ -76,8 +77,10 @@ class LogDirs:
 
     def _require_ours(self, path: Path) -> None:
         meta = parse_meta_properties(path.read_bytes(), str(path))
-        if meta.cluster_id is None or meta.node_id not in (None, self._node_id):
+        if meta.node_id not in (None, self._node_id):
             raise StartRefused(f"{path}: it is of node {meta.node_id}, --node-id says {self._node_id}")
+        if meta.cluster_id is None:
+            return
         if self.cluster_id not in ("", meta.cluster_id):
             raise StartRefused(f"{path}: it is of cluster {meta.cluster_id}, the others are of {self.cluster_id}")
         self.cluster_id = meta.cluster_id

@@ -61,11 +61,13 @@ def write_stable(disk: Disk, folder: Path, segments: Iterable[SegmentView]) -> N
     publish(disk, folder / _STABLE, b"".join(lines))
 
 
-def carry(disk: Disk, source: Path, target: Path, bases: Collection[int], ends: Collection[int]) -> None:
-    """Have these segments in the folder *target*, too, which may be on another disk. Raises DiskFull, OSError."""
+def carry(disk: Disk, source: Path, target: Path, bases: Collection[int], ends: Collection[int], *, link: bool) -> None:
+    """Copy these segments to the folder *target*, or *link* them where that is possible. Raises DiskFull, OSError."""
     make_folder(disk, target)
     for path in sorted(source.iterdir(), key=lambda path: path.suffix == Suffix.LOG):
         if path.name != _STABLE and _belongs(path.name, bases, ends) and not (target / path.name).exists():
+            if link and _try_link(disk, path, target / path.name):
+                continue
             beside, facts = target / f"{path.name}{names.TMP}", path.stat()
             with path.open("rb") as file:
                 copy_bytes(disk, file.fileno(), 0, facts.st_size, beside)
@@ -73,6 +75,16 @@ def carry(disk: Disk, source: Path, target: Path, bases: Collection[int], ends: 
             disk.fsync_file(beside)
             disk.replace(beside, target / path.name)
     disk.fsync_dir(target)
+
+
+def _try_link(disk: Disk, source: Path, target: Path) -> bool:
+    if source.is_symlink():  # stands for an open descriptor
+        return False
+    try:
+        disk.link_new(source, target)
+    except OSError:
+        return False
+    return True
 
 
 def copy_bytes(disk: Disk, fd: int, start: int, stop: int, target: Path) -> None:

@@ -17,10 +17,11 @@ from tierd.base.spans import Span, covers, runs
 from tierd.remote.manifest import EpochStart
 from tierd.storage import names
 from tierd.storage.folders import make_folder
+from tierd.storage.inspection import SegmentFiles, measure_segment
 from tierd.storage.metadata import parse_partition_metadata
-from tierd.storage.names import Mark, Suffix
+from tierd.storage.names import Suffix
 from tierd.storage.view import SegmentView
-from tierd.tiering.watching.closed import last_record, look_at
+from tierd.tiering.watching.closed import describe_segment, get_last_record
 from tierd.tiering.watching.cuts import shorten
 from tierd.tiering.watching.holding import Holder
 from tierd.tiering.watching.holes import is_dead
@@ -40,6 +41,8 @@ class Pin:
     """Inode and mtime of its log."""
     last: tuple[int, int] | None
     """Offset and leader epoch of its last record."""
+    file_bytes: int
+    """Larger than the segment's size if the file is preallocated."""
     stable: bool = False
     """It was a part of the replica while that lay below the last stable offset."""
 
@@ -61,8 +64,8 @@ def pins_in(folder: Path) -> dict[int, Pin]:
 
 
 def _pin_of(folder: Path, base: int, next_base: int | None = None) -> Pin:
-    mark, view = _mark(folder / names.log_file(base)), look_at(folder, base, next_base)
-    return Pin(view, mark, last_record(folder, view))
+    mark, extent = _mark(folder / names.log_file(base)), measure_segment(SegmentFiles(folder, base))
+    return Pin(describe_segment(extent, next_base), mark, get_last_record(extent), extent.file_bytes)
 
 
 def _mark(path: Path) -> tuple[int, int]:
@@ -128,7 +131,8 @@ class Pinning:
 
         def is_void(base: int, pin: Pin) -> bool:
             if pin.stable:  # a link shares what a replica cuts off
-                return os.stat(self.folder / names.log_file(base)).st_size != pin.view.size_bytes or pin.is_dead(epochs)
+                file_bytes = os.stat(self.folder / names.log_file(base)).st_size
+                return file_bytes not in (pin.view.size_bytes, pin.file_bytes) or pin.is_dead(epochs)
             if base < self.replica.bases[0]:  # an empty one may be that with which a new replica began
                 return not pin.view.size_bytes
             return base not in closed or self._is_rewritten(pin)
@@ -139,9 +143,13 @@ class Pinning:
     def _is_rewritten(self, pin: Pin) -> bool:
         """A replica that was cut off inside or before it has gone on in the same file, or in a new one of that name."""
         try:
-            return _mark(self.replica.directory / names.log_file(pin.view.base)) != pin.mark
+            return _mark(self._get_log_path(pin.view.base)) != pin.mark
         except FileNotFoundError:
             return False  # retention was faster
+
+    def _get_log_path(self, base: int) -> Path:
+        name = names.log_file(base)
+        return next(iter(self.replica.list_paths(name)), self.replica.directory / name)
 
     def _missing(self, settled: Sequence[Span]) -> list[Span]:
         """(base, where the next one seems to begin) of each that is to be pinned, oldest first."""
@@ -169,8 +177,9 @@ class Pinning:
         A listing may miss the file between them: one that has just been made, or one that retention has renamed, which
         it does to the older one first.
         """
-        between, own = (self.replica.directory / names.log_file(at) for at in (segment.next_base, segment.base))
-        return segment.next_base == end or (not between.exists() and own.exists())
+        is_next_superseded = names.log_file(segment.next_base) in self.replica.superseded
+        between, own = self._get_log_path(segment.next_base), self._get_log_path(segment.base)
+        return segment.next_base == end or ((is_next_superseded or not between.exists()) and own.exists())
 
     def _take(self, base: int, next_base: int) -> bool:
         """The log last: without it the others are nothing. False when Kafka has deleted it."""
@@ -190,7 +199,7 @@ class Pinning:
     def _renew(self, name: str) -> bool:
         """Have Kafka's file of this name here, whatever was here under it; False when Kafka has none."""
         target = self.folder / name
-        for source in (self.replica.directory / name, self.replica.directory / f"{name}{Mark.DELETED}"):
+        for source in self.replica.list_paths(name):
             try:
                 self.holder.hold(source, target)
                 return True
@@ -202,9 +211,11 @@ class Pinning:
         """Whether what was taken is of this topic: one that is deleted may be made again under its name."""
         directory = self.replica.directory
         try:
+            if not self.replica.has_topic_id:
+                return self.replica.is_same_directory()
             found = parse_partition_metadata((directory / names.PARTITION_METADATA).read_bytes())
         except FileNotFoundError:
             return not directory.exists()
         except CorruptFile:
             return False
-        return found == self.replica.id.topic_id
+        return found == self.replica.kafka_topic_id

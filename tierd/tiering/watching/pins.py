@@ -154,6 +154,17 @@ class Pins:
         if failure is not None:
             raise failure
 
+    def transfer(self, old: PartitionId, replica: Replica) -> None:
+        """Move the pins that *replica* had under the id *old* to its current id. Raises DiskFull, OSError.
+
+        Unsure pins of files that Kafka still has are dropped, so `pin` must follow.
+        """
+        source = self._parts[old]
+        target = self._parts.get(replica.id) or _Pinned(folder_of(self.places[replica.directory.parent], replica), {})
+        needed = [base for base, pin in source.pins.items() if pin.stable or replica.removed or base < replica.bases[0]]
+        self._keep(replica.id, self._carried(source, target, needed, link=True))
+        del self._parts[old]
+
     def left_behind(self, part: PartitionId) -> None:
         """Kafka has no log of it here any more."""
         if part in self._parts:
@@ -195,12 +206,12 @@ class Pins:
                     found.append(OnlyHere(part, pinned.folder, pin.view, pin.stable, facts.st_blocks * 512))
         return sorted(found, key=lambda one: (one.view.append_ms, one.view.base))
 
-    def _carried(self, source: _Pinned, target: _Pinned, bases: Collection[int]) -> _Pinned:
+    def _carried(self, source: _Pinned, target: _Pinned, bases: Collection[int], *, link: bool = False) -> _Pinned:
         """*target* with the segments at *bases* of *source*, whose folder goes."""
         both = {base: source.pins[base] for base in bases}
         both |= {base: pin for base, pin in target.pins.items() if pin.stable or base not in both}
         now = replace(target, pins=both)
-        carry(self.disk, source.folder, now.folder, bases, now.ends)
+        carry(self.disk, source.folder, now.folder, bases, now.ends, link=link)
         write_stable(self.disk, now.folder, now.stable)
         tidy(self.disk, self.holder.drop, source.folder, (), ())
         return now

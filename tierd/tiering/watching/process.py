@@ -10,9 +10,10 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from tierd.base.errors import RemoteUnavailable, TierdError
+from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId
 from tierd.config.state_files import CACHE, COPIES
+from tierd.remote.failures import BUCKET_ERRORS, Operation
 from tierd.remote.keyring import load_ring
 from tierd.remote.open import Bucket
 from tierd.remote.readonly import ReadOnlyStore
@@ -26,6 +27,7 @@ from tierd.tiering.reader import RemoteReader
 from tierd.tiering.verbs import Outcome
 from tierd.tiering.watching import messages as w
 from tierd.tiering.watching.beside import beside
+from tierd.tiering.watching.cluster import ClusterSilent
 from tierd.tiering.watching.tierer import WatchTierer
 from tierd.tiering.watching.values import Ends
 
@@ -93,7 +95,7 @@ class WatchProcess(ArchiveProcess):
         tierer = self._open_watching()
         following, totals = tierer.following, tierer.copying.totals
         segments, size_bytes = totals.segments, totals.bytes
-        await following.look()  # "all" includes what Kafka has closed a moment ago
+        await (following.catch_up() if message.wait else following.look())  # includes segments that just closed
         if message.dry or not message.wait:
             return await super()._run(message)
         await following.filling.now()
@@ -134,12 +136,14 @@ class WatchProcess(ArchiveProcess):
                 await tierer.enter()
                 await keeper.catch_up()
                 await asyncio.to_thread(try_keys, tierer.leading.survey.catalog, keeper.bucket)
-            except RemoteUnavailable as error:
-                log.warning("the bucket does not answer", extra={"why": str(error)})
+            except (*BUCKET_ERRORS, ClusterSilent) as error:
+                log.warning("cannot open the archive; retrying", extra={"why": str(error)})
+                tierer.state.claim_failed(error)
                 await asyncio.sleep(retry_s)
                 retry_s = min(2 * retry_s, 30.0)
             else:
                 break
+        tierer.state.failures.succeeded(Operation.CLAIM)
         self._looking = asyncio.create_task(keeper.run(by_heads=True))
         self._looking.add_done_callback(self._looked)
         tierer.following.asked.set()

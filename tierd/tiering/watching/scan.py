@@ -6,23 +6,24 @@ of it stays.
 """
 
 import os
-from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NamedTuple
 
 from tierd.base.errors import CorruptFile
-from tierd.base.ids import PartitionId, TopicPartition, Uuid
+from tierd.base.ids import NO_ID, PartitionId, TopicPartition, Uuid
 from tierd.storage import names
+from tierd.storage.directory_identity import identify_open_directory
+from tierd.storage.inspection import ResolvedFiles, resolve_files
 from tierd.storage.metadata import parse_partition_metadata
-from tierd.storage.names import DirectoryMark, Mark, Suffix
-from tierd.tiering.watching.values import Replica
+from tierd.storage.names import DirectoryMark, Mark, SegmentFile, segment_file
+from tierd.tiering.watching.values import Replica, derive_provisional_id
 
 SETTLED_MS = 2_000
 """Two changes within one tick of a file system's clock leave the same mtime: one that is younger is not relied on."""
 
 _LONGEST_NAME = 255
-_DELETED = f"{Suffix.LOG}{Mark.DELETED}"
 
 
 class _Seen(NamedTuple):
@@ -31,7 +32,7 @@ class _Seen(NamedTuple):
     mark: tuple[int, int] | None
     """Its inode and mtime; None: list it again."""
     replica: Replica | None
-    """None: no segment or no topic id is in it yet."""
+    """Without an assigned id. None if it has no segment yet."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,10 +59,18 @@ class Look:
     """By log directory, then by the path of the partition directory."""
 
 
-def scan(before: Look, log_dirs: Iterable[Path], *, wanted: Callable[[str], bool], now_ms: int) -> Look:
-    """Look at all partitions of topics whose names are *wanted*. Blocking; *before* is the last look, Look() at first.
+def scan(
+    before: Look,
+    log_dirs: Iterable[Path],
+    *,
+    wanted: Callable[[str], bool],
+    now_ms: int,
+    assigned_ids: Mapping[Uuid, Uuid] | None = None,
+) -> Look:
+    """Scan all partitions of the topics whose names are *wanted*. Blocking; *before* is the last result, or Look().
 
-    *now_ms*: the wall clock, which file times are compared with.
+    *now_ms* is the wall clock, which file times are compared with. *assigned_ids* replace `Replica.local_topic_ids`.
+    Without that argument, directories that have no topic id are skipped.
     """
     failed: dict[Path, str] = {}
     seen: dict[Path, Mapping[str, _Seen]] = {}
@@ -72,7 +81,7 @@ def scan(before: Look, log_dirs: Iterable[Path], *, wanted: Callable[[str], bool
         except OSError as error:
             failed[log_dir] = _why(log_dir, error)
             seen[log_dir] = known
-    return Look(_compared(before.replicas, seen, failed), seen)
+    return Look(_compared(before.replicas, _identify(seen, assigned_ids), failed), seen)
 
 
 def _why(log_dir: Path, error: OSError) -> str:
@@ -81,12 +90,25 @@ def _why(log_dir: Path, error: OSError) -> str:
     return error.strerror or str(error)
 
 
-def _compared(before: Replicas, seen: Mapping[Path, Mapping[str, _Seen]], failed: Mapping[Path, str]) -> Replicas:
+def _identify(seen: Mapping[Path, Mapping[str, _Seen]], assigned_ids: Mapping[Uuid, Uuid] | None) -> list[Replica]:
     every = [one.replica for some in seen.values() for one in some.values() if one.replica]
+    if assigned_ids is None:
+        return [replica for replica in every if replica.has_topic_id]
+    return [_apply_assigned_id(replica, assigned_ids) for replica in every] if assigned_ids else every
+
+
+def _apply_assigned_id(replica: Replica, assigned_ids: Mapping[Uuid, Uuid]) -> Replica:
+    topic_id = next(filter(None, map(assigned_ids.get, reversed(replica.local_topic_ids))), replica.id.topic_id)
+    if topic_id == replica.id.topic_id:
+        return replica
+    return replace(replica, id=PartitionId(topic_id, replica.id.partition), replaced_topic_id=replica.kafka_topic_id)
+
+
+def _compared(before: Replicas, every: Sequence[Replica], failed: Mapping[Path, str]) -> Replicas:
     found = {one.id: one for one in every if not one.removed}
     removed = sorted((one for one in every if one.removed and one.id not in found), key=lambda one: one.bases[-1])
     furthest = {one.id: one for one in removed}
-    changed = tuple(one for id, one in found.items() if before.by_id.get(id) is not one)
+    changed = tuple(one for id, one in found.items() if before.by_id.get(id) != one)
     gone = tuple(one for id, one in before.by_id.items() if id not in found)
     return Replicas(found, changed, gone, tuple(furthest.values()), failed)
 
@@ -108,8 +130,11 @@ def _look_at(
                 continue
             try:
                 found[entry.path] = _look_into(entry, before, now_ms)
-            except (FileNotFoundError, NotADirectoryError):
-                continue  # it has just gone, or is none
+            except NotADirectoryError:
+                continue
+            except FileNotFoundError:
+                if before is not None and os.path.isdir(entry.path):  # Kafka is renaming files in it
+                    found[entry.path] = before._replace(mark=None)
             except (OSError, CorruptFile) as error:
                 failed[Path(entry.path)] = str(error)
                 if before is not None:
@@ -118,11 +143,11 @@ def _look_at(
 
 
 def _is_replica(name: str, wanted: Callable[[str], bool]) -> bool:
-    partition = _partition_of(name)
+    partition = partition_of(name)
     return partition is not None and wanted(partition.topic)
 
 
-def _partition_of(name: str) -> TopicPartition | None:
+def partition_of(name: str) -> TopicPartition | None:
     """None of a copy that is still being made (`-future`), and of Kafka's other directories."""
     marked = names.parse_marked_directory(name)
     if marked is None:
@@ -153,31 +178,42 @@ def _look_into(entry: os.DirEntry[str], before: _Seen | None, now_ms: int) -> _S
 
 
 def _replica(path: str, folder: int) -> Replica | None:
-    logs: list[int] = []
-    deleted: list[int] = []
-    for name in os.listdir(folder):
-        if name.endswith((Suffix.LOG, _DELETED)) and (file := names.parse_segment_file(name)) is not None:
-            (deleted if file.mark else logs).append(file.offset)
-    directory, topic_id = Path(path), _topic_id(folder)
-    partition = _partition_of(directory.name)
-    if not logs or topic_id is None or partition is None:
+    directory, topic_id, identity = Path(path), _topic_id(folder), identify_open_directory(folder)
+    files, partition = resolve_files(directory, os.listdir(folder)), partition_of(directory.name)
+    if not files.bases or partition is None:
         return None
-    first = min(logs)
     return Replica(
         name=partition,
-        id=PartitionId(topic_id, partition.partition),
+        id=PartitionId(topic_id or derive_provisional_id(identity), partition.partition),
         directory=directory,
         removed=directory.name != names.partition_directory(partition),
-        bases=tuple(sorted(logs)),
-        leaving=tuple(sorted(one for one in deleted if one < first)),  # others: truncated away, or compacted
+        bases=tuple(files.bases),
+        leaving=files.expired,
+        swapped=frozenset(_plain_name(file) for file, keep in files.repairs if keep and file.mark is Mark.SWAP),
+        superseded=frozenset(
+            _plain_name(file) for file, keep in files.repairs if not keep and _is_replaced(file, files)
+        ),
+        identity=identity,
+        has_topic_id=topic_id is not None,
     )
 
 
+def _plain_name(file: SegmentFile) -> str:
+    return segment_file(file.offset, file.suffix)
+
+
+def _is_replaced(file: SegmentFile, files: ResolvedFiles) -> bool:
+    """Of a file that is to be removed. The indexes of an expired segment are still needed to archive it."""
+    return not file.mark and file.offset not in files.expired
+
+
 def _topic_id(folder: int) -> Uuid | None:
-    """None: Kafka has not written it yet."""
+    """None if Kafka has not written one."""
     try:
         fd = os.open(names.PARTITION_METADATA, os.O_RDONLY | os.O_CLOEXEC, dir_fd=folder)
     except FileNotFoundError:
         return None
     with open(fd, "rb") as file:
-        return parse_partition_metadata(file.read())
+        raw = file.read()
+    topic_id = parse_partition_metadata(raw) if raw.strip() else NO_ID
+    return None if topic_id == NO_ID else topic_id

@@ -56,6 +56,7 @@ class Telling:
 
 def followed(replica: Replica, stock: Stock | None, ends: Ends, topic_partitions: int) -> FollowedPartition:
     """*stock*: what is kept of it, if only because Kafka deletes it."""
+    has_assigned_id = replica.kafka_topic_id != replica.id.topic_id
     return FollowedPartition(
         name=replica.name,
         id=replica.id,
@@ -66,6 +67,7 @@ def followed(replica: Replica, stock: Stock | None, ends: Ends, topic_partitions
         high_watermark=ends.high_watermark,
         last_stable=ends.last_stable,
         leader_epoch=ends.leader_epoch,
+        directory_identity=replica.identity.digest if replica.identity and has_assigned_id else None,
     )
 
 

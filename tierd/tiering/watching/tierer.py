@@ -16,6 +16,7 @@ from tierd.base.disk import Disk
 from tierd.base.errors import StartRefused, TierdError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.config.state_files import CUTS
+from tierd.remote.failures import Operation, summarize
 from tierd.remote.nodes import NodeReport, put_node
 from tierd.remote.open import Bucket
 from tierd.remote.view import Claim, ClaimState
@@ -28,6 +29,7 @@ from tierd.tiering.runs import Run
 from tierd.tiering.tierer import Tierer
 from tierd.tiering.untouched import Untouched
 from tierd.tiering.watching.asking import Asking
+from tierd.tiering.watching.assigned_ids import IdResolver, load_assigned_ids
 from tierd.tiering.watching.backlog import Behind, Pace, backlog
 from tierd.tiering.watching.beside import Beside
 from tierd.tiering.watching.bucket import enter
@@ -41,6 +43,7 @@ from tierd.tiering.watching.keeping import Keeping
 from tierd.tiering.watching.known import Known
 from tierd.tiering.watching.leading import Leading
 from tierd.tiering.watching.state import WatchState
+from tierd.tiering.watching.unarchived import UnarchivedPartitions
 from tierd.tiering.watching.values import Ends
 
 log = logging.getLogger(__name__)
@@ -77,6 +80,8 @@ class WatchTierer(Tierer):
         self.state.node = options.node_id
         self._aside = ThreadPoolExecutor(_ASIDE, "watch")
         known, given_up = Known(options.node_id, options.watch.compacted, options.watch.wants), GivenUp(catalog)
+        known.assigned_ids = load_assigned_ids(catalog)
+        ids = IdResolver(self.state, known, beside.log_dirs, survey)
         asking = Asking(known, beside.cluster, self._aside)
         self.keeping = Keeping(
             self.state,
@@ -96,9 +101,12 @@ class WatchTierer(Tierer):
             survey,
             self.publisher,
             self.copying,
+            ids.is_confirmed,
         )
+        unarchived = UnarchivedPartitions(clock, known, self.keeping, asking, ids, self.leading)
+        self.state.failures.add_source(unarchived.list_failures)
         filling = Filling(self.state, known, self.keeping.pins, given_up, survey, self._filler)
-        self.following = Following(known, self.keeping, asking, self.leading, filling)
+        self.following = Following(known, self.keeping, asking, self.leading, filling, ids, unarchived)
         self.gaps = FleetGaps(self.state, self.copying, self.publisher, survey, self._filler)
         for row in catalog.partitions():  # others may have led them since
             catalog.forget(row.part)
@@ -108,7 +116,10 @@ class WatchTierer(Tierer):
         self._pace = Pace()
 
     async def enter(self) -> None:
-        """Begin to write to the bucket. Nothing is copied before. Raises StartRefused, RemoteUnavailable."""
+        """Begin to write to the bucket. Nothing is copied before.
+
+        Raises StartRefused, RemoteUnavailable, ClusterSilent.
+        """
         state = self.state
         check_keys(state.catalog, state.bucket.ring)
         state.run = Run(epoch=0, incarnation=Uuid(os.urandom(16)), topics=(), held=True)
@@ -117,7 +128,8 @@ class WatchTierer(Tierer):
                 f"{state.bucket.url} has no conditional writes (If-Match, If-None-Match): the tierds of a cluster would"
                 " write over each other's heads. Use a server that has them"
             )
-        cluster_id = self.keeping.log_dirs.cluster_id
+        asking, log_dirs = self.following.asking, self.keeping.log_dirs
+        log_dirs.cluster_id = cluster_id = log_dirs.cluster_id or await asking.aside(asking.cluster.fetch_cluster_id)
         await state.blocking(lambda: enter(state.bucket, state.catalog, cluster_id, state.clock.now_ms()))
         state.set_claim(Claim(state=ClaimState.HELD, epoch=0))
         if state.bucket.url.startswith("s3:"):
@@ -156,7 +168,9 @@ class WatchTierer(Tierer):
         """Say in the bucket how far this broker's partitions are archived: soon after a change, else now and again."""
         state, now_ms = self.state, self.state.clock.monotonic_ms()
         self._pace.note(now_ms, self.copying.totals.bytes)
-        news = (len(state.led), self.copying.totals.segments, self.following.notes())
+        failures = [one for one in state.failures.current() if one.operation is Operation.ARCHIVE]
+        notes = [*summarize(failures), *self.following.notes()]
+        news = (len(state.led), self.copying.totals.segments, notes)
         last_ms, last = self._reported
         if not state.held or now_ms - last_ms < (_REPORT_MS if news == last else state.options.remote.head_interval_ms):
             return
@@ -172,12 +186,16 @@ class WatchTierer(Tierer):
             waiting_bytes=sum(segment.size_bytes for segment in waiting),
             oldest_waiting_ms=min((segment.append_ms for segment in waiting), default=None),
             only_here_bytes=self.keeping.only_here_bytes,
-            trouble="; ".join(self.following.notes()) or None,
+            trouble="; ".join(notes) or None,
         )
         try:
             await state.blocking(lambda: put_node(state.bucket.store, state.bucket.keys, report))
         except TierdError as error:
-            log.info("what this node does is not told: %s", error)
+            log.warning("cannot write the node report: %s", error)
+            state.failures.failed(Operation.NODE_REPORT, error)
+            self._reported = now_ms, None  # retry after the shorter interval
+        else:
+            state.failures.succeeded(Operation.NODE_REPORT)
 
     def notes(self) -> list[str]:
         views, catalog = self.state.views, self.state.catalog

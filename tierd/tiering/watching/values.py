@@ -1,13 +1,19 @@
 """What is known of a Kafka broker's partitions: from its directories, and from its cluster."""
 
+import hashlib
+import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
-from tierd.base.ids import PartitionId, TopicPartition, Uuid
+from tierd.base.ids import ID_BYTES, PartitionId, TopicPartition, Uuid
 from tierd.base.spans import Span
+from tierd.storage.directory_identity import DirectoryIdentity, identify_directory
+from tierd.storage.names import Mark
 from tierd.storage.view import SegmentView
+
+_PROCESS_SALT = os.urandom(ID_BYTES)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -23,6 +29,46 @@ class Replica:
     """Base offsets of files below these that Kafka has renamed and deletes within a minute, ascending."""
     removed: bool = False
     """Kafka has renamed the directory, and serves it no more."""
+    swapped: frozenset[str] = frozenset()
+    """Files whose current content is still under their `.swap` name, because compaction has not finished."""
+    superseded: frozenset[str] = frozenset()
+    """Files that still exist but belong to a segment that a `.swap` file replaces."""
+    identity: DirectoryIdentity | None = None
+    has_topic_id: bool = True
+    """Whether the directory has `partition.metadata`."""
+    replaced_topic_id: Uuid | None = None
+    """The id in `partition.metadata`, if `id` has an assigned one instead."""
+
+    @property
+    def kafka_topic_id(self) -> Uuid | None:
+        return (self.replaced_topic_id or self.id.topic_id) if self.has_topic_id else None
+
+    @property
+    def local_topic_ids(self) -> tuple[Uuid, ...]:
+        """The ids that it has had, or would have, without an assigned one: its provisional id, then Kafka's."""
+        provisional = None if self.identity is None else derive_provisional_id(self.identity)
+        return tuple(topic_id for topic_id in (provisional, self.kafka_topic_id) if topic_id is not None)
+
+    @property
+    def is_provisional(self) -> bool:
+        """Whether it has neither Kafka's id nor an assigned one. It is then pinned, but not archived or served."""
+        return not self.has_topic_id and self.id.topic_id in self.local_topic_ids
+
+    def is_same_directory(self) -> bool:
+        """Whether its path still leads to the directory that was scanned. Blocking; raises OSError."""
+        return self.identity is None or identify_directory(self.directory) == self.identity
+
+    def list_paths(self, name: str) -> list[Path]:
+        """The paths under which the file *name* may exist now, in the order in which Kafka renames it."""
+        if name in self.swapped:
+            return [self.directory / f"{name}{Mark.SWAP}", self.directory / name]
+        return [] if name in self.superseded else [self.directory / name, self.directory / f"{name}{Mark.DELETED}"]
+
+
+def derive_provisional_id(identity: DirectoryIdentity) -> Uuid:
+    """Stable across restarts, unless a later directory could have the same identity."""
+    salt = b"" if identity.is_unique else _PROCESS_SALT
+    return Uuid(hashlib.sha256(salt + identity.digest.encode()).digest()[:ID_BYTES])
 
 
 @dataclass(frozen=True)
@@ -77,5 +123,6 @@ class ClusterTopic:
     """One topic as the cluster knows it; another topic of the same name has another id."""
 
     id: Uuid
+    """NO_ID if the cluster has no topic ids."""
     compacted: bool
     partitions: Mapping[int, Placement]

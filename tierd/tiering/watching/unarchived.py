@@ -1,0 +1,123 @@
+"""Finds the partitions that watch mode should archive and does not, for `status`, `why`, /health and `copy --wait`.
+
+A partition counts as unarchived unless something is known to be archiving it, so an unforeseen cause is reported too.
+Event loop thread only.
+"""
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from tierd.base.clock import Clock
+from tierd.base.ids import TopicPartition
+from tierd.remote.failures import Failure, Operation
+from tierd.tiering.watching.asking import Asking
+from tierd.tiering.watching.assigned_ids import IdResolver
+from tierd.tiering.watching.keeping import Keeping
+from tierd.tiering.watching.known import Known
+from tierd.tiering.watching.leading import Leading
+from tierd.tiering.watching.values import Replica
+
+GRACE_MS = 30_000
+"""How long a state may last that is normal during topic creation, deletion or a leader election."""
+
+
+class _Finding(NamedTuple):
+    name: TopicPartition
+    reason: str
+    is_transient: bool
+
+
+@dataclass(slots=True)
+class UnarchivedPartitions:
+    clock: Clock
+    known: Known
+    keeping: Keeping
+    asking: Asking
+    ids: IdResolver
+    leading: Leading
+    _report_at_ms: dict[TopicPartition, int] = field(default_factory=dict)
+    """When the grace period of each partition with a finding ends."""
+
+    def list_failures(self) -> list[Failure]:
+        now_ms = self.clock.monotonic_ms()
+        partitions = [
+            Failure(operation=Operation.ARCHIVE, error=reason, topic=name.topic, partition=name.partition)
+            for name, reason, is_transient in self.refresh()
+            if not is_transient or self._report_at_ms[name] <= now_ms
+        ]
+        return [*self.asking.cluster.list_failures(), *self.keeping.list_failures(), *partitions]
+
+    def has_unreported(self) -> bool:
+        """Whether a partition is not archived but still within its grace period."""
+        now_ms = self.clock.monotonic_ms()
+        return any(finding.is_transient and self._report_at_ms[finding.name] > now_ms for finding in self.refresh())
+
+    def end_grace_periods(self) -> None:
+        self.refresh()
+        self._report_at_ms = dict.fromkeys(self._report_at_ms, self.clock.monotonic_ms())
+
+    def refresh(self) -> list[_Finding]:
+        """Return the current findings and start the grace period of new ones."""
+        unsure = self.keeping.pins.unsure_ends
+        checked = (self._check_replica(one, has_unsure_pins=one.id in unsure) for one in self.known.replicas.values())
+        findings = [*filter(None, checked), *self._find_missing()]
+        deadline_ms = self.clock.monotonic_ms() + GRACE_MS
+        self._report_at_ms = {one.name: self._report_at_ms.get(one.name, deadline_ms) for one in findings}
+        return findings
+
+    def _check_replica(self, replica: Replica, *, has_unsure_pins: bool) -> _Finding | None:
+        if not self.known.is_wanted(replica) or replica.name.topic in self.asking.cluster.denied:
+            return None
+        if self.known.is_in_sync(replica) and not self.ids.is_confirmed(replica):
+            return self._check_unconfirmed(replica)
+        if self.known.leads(replica):
+            return self._check_led(replica)
+        if has_unsure_pins and (reason := self._explain_missing_leader(replica)):
+            return _Finding(replica.name, reason, is_transient=True)
+        return None  # the leader's instance archives it, or this one fills in its stable pins
+
+    def _check_unconfirmed(self, replica: Replica) -> _Finding | None:
+        if (error := self.ids.get_error(replica.name.topic)) is not None:
+            return _Finding(replica.name, f"cannot resolve the topic id: {error}", is_transient=False)
+        if self.leading.state.held and self.keeping.pins.stock(replica.id) is not None:
+            return _Finding(replica.name, "the topic id is not resolved yet", is_transient=True)
+        return None
+
+    def _check_led(self, replica: Replica) -> _Finding | None:
+        if (blocker := self.leading.blockers.get(replica.id)) is not None:
+            return _Finding(replica.name, blocker.reason, blocker.is_transient)
+        if replica.id in self.leading.state.views or self.keeping.pins.stock(replica.id) is None:
+            return None
+        if not self.leading.state.held:
+            return None  # reported once for the whole bucket
+        if replica.id in self.asking.book.known:
+            return _Finding(replica.name, "this instance has not taken over the partition yet", is_transient=True)
+        reason = "the broker has not reported its end offsets and leader epoch, which requires Kafka 2.1 or later"
+        return _Finding(replica.name, self.asking.silence or reason, is_transient=True)
+
+    def _explain_missing_leader(self, replica: Replica) -> str | None:
+        """Why no instance is known to archive the replica's closed segments. None if another broker leads it."""
+        if self.asking.silence is not None:
+            return self.asking.silence
+        placement = self.known.get_placement(replica)
+        if placement is None:
+            return (
+                f"{replica.directory} has closed segments, but the cluster does not list this partition;"
+                " check the Describe permission, and whether the directory is left over from a deleted topic"
+            )
+        return "the partition has no leader" if placement.leader is None else None
+
+    def _find_missing(self) -> Iterator[_Finding]:
+        """Partitions that the broker leads and for which the scan found no usable directory."""
+        replicas = self.known.look.replicas
+        led = self.asking.cluster.led_by.get(self.known.node, frozenset())
+        if replicas.failed or self.keeping.log_dirs.left_out or self.asking.silence:
+            return  # the cause is reported already, or the leaders are out of date
+        found = {one.name for one in replicas.by_id.values() if self.known.get_placement(one) is not None}
+        for name in sorted(led - found):
+            topic = self.known.topics.get(name.topic)
+            is_excluded = topic is not None and topic.compacted and not self.known.compacted_too
+            if self.known.wants(name.topic) and not is_excluded and name.topic not in self.asking.cluster.denied:
+                reason = "this broker leads it, but no watched log directory has its log; check watch.log.dirs"
+                yield _Finding(name, reason, is_transient=True)

@@ -71,6 +71,8 @@ ARCHIVED = ArchivedTopic(name="t", topic_id=PART.topic_id, created_ms=5, config=
 
 
 BUCKET: list[m.Message] = [
+    v.CheckTopicName(3, "orders"),
+    v.TopicNameChecked(3, None),
     v.LookInto(3, PART, 4, 5),
     v.Looking(3, 1),
     v.GetGaps(3),

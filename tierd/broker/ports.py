@@ -64,6 +64,9 @@ class RemoteTier(Protocol):
     async def whole(self, part: PartitionId, start: int, stop: int) -> bool:
         """Whether a LIST, made now, shows whole copies of all offsets in [start, stop)."""
 
+    async def check_topic_name(self, topic: str) -> str | None:
+        """Explain why the object store cannot hold a topic with this name, or return None if it can."""
+
     async def hold_copies(self, part: PartitionId) -> RemotePartition | None:
         """Return when nothing of *part* is being copied; what the bucket has of it then.
 

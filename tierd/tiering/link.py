@@ -27,6 +27,7 @@ from tierd.tiering.ports import LocalTier
 from tierd.tiering.state import UNCLAIMED
 from tierd.tiering.told import Told
 from tierd.tiering.verb_calls import VerbCalls
+from tierd.tiering.verb_messages import CheckTopicName
 
 log = logging.getLogger(__name__)
 
@@ -337,6 +338,12 @@ class TierLink:
         self._must_answer()
         whole: bool = (await self._ask(lambda n: m.AskWhole(n, part, start, stop))).whole
         return whole
+
+    async def check_topic_name(self, topic: str) -> str | None:
+        """See `broker.ports.RemoteTier.check_topic_name`."""
+        self._must_answer()
+        problem: str | None = (await self._ask(lambda n: CheckTopicName(n, topic))).problem
+        return problem
 
     async def status(self) -> dict[PartitionId, RemoteStatus]:
         self._must_answer()

@@ -7,6 +7,7 @@ from typing import Any
 from tierd.base.errors import TierdError
 from tierd.base.errors import Usage as WrongUsage
 from tierd.base.ids import PartitionId
+from tierd.remote.key_limits import check_topic_name
 from tierd.remote.view import Waiting
 from tierd.tiering import ahead
 from tierd.tiering import verb_messages as m
@@ -27,6 +28,11 @@ def _doing(tierer: Callable[[], Tierer]) -> Handlers:
     async def sweep(message: m.SweepBucket) -> m.VerbMessage:
         result = await tierer().sweep.run(dry=message.dry, purge=message.purge, retry=True)
         return m.Swept(message.call, result)
+
+    async def check_name(message: m.CheckTopicName) -> m.VerbMessage:
+        state = tierer().state
+        problem = await state.blocking(lambda: check_topic_name(state.bucket.store, state.bucket.keys, message.topic))
+        return m.TopicNameChecked(message.call, problem)
 
     async def look_into(message: m.LookInto) -> m.VerbMessage:
         return m.Looking(message.call, tierer().look_into(message.part, message.start, message.stop))
@@ -59,6 +65,7 @@ def _doing(tierer: Callable[[], Tierer]) -> Handlers:
     return {
         m.SetPause: pause,
         m.SweepBucket: sweep,
+        m.CheckTopicName: check_name,
         m.LookInto: look_into,
         m.GetGaps: gaps,
         m.AcceptGap: accept,

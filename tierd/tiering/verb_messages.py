@@ -32,6 +32,20 @@ class Swept:
 
 
 @dataclass(frozen=True, slots=True)
+class CheckTopicName:
+    """Whether the object store accepts the keys of a topic with this name; answered by TopicNameChecked."""
+
+    call: int
+    topic: str
+
+
+@dataclass(frozen=True, slots=True)
+class TopicNameChecked:
+    call: int
+    problem: str | None
+
+
+@dataclass(frozen=True, slots=True)
 class LookInto:
     """Somebody found offsets [start, stop) damaged: read these segments, copy again what is. Answered by Looking."""
 
@@ -233,6 +247,8 @@ VerbMessage = (
     | PauseSet
     | SweepBucket
     | Swept
+    | CheckTopicName
+    | TopicNameChecked
     | LookInto
     | Looking
     | GetGaps

@@ -37,6 +37,15 @@ def read_identity(directory: Path) -> MetaProperties | None:
     )
 
 
+def kafka_cluster_id(directory: Path) -> str | None:
+    """The cluster id in `meta.properties`; None if the file is missing, damaged or has none. Raises OSError."""
+    try:
+        meta = _read_meta(directory / META_PROPERTIES)
+    except CorruptFile:
+        return None
+    return None if meta is None else meta.cluster_id
+
+
 def _read_meta(path: Path) -> MetaProperties | None:
     try:
         return parse_meta_properties(path.read_bytes(), str(path))

@@ -270,6 +270,31 @@ def measure_segment(files: SegmentFiles, *, stop: int | None = None, deep: bool 
     )
 
 
+def position_of(extent: SegmentExtent, offset: int) -> int:
+    """The position of the first batch at or after *offset*. Raises CorruptFile if a batch spans it, OSError."""
+    if offset <= extent.base:
+        return 0
+    if offset >= extent.next_offset:
+        return extent.valid_bytes
+    try:
+        entry = index.OffsetIndex(extent.files.path(Suffix.INDEX).read_bytes(), extent.base).floor(offset - 1)
+    except FileNotFoundError:
+        entry = None
+    where = str(extent.files.path())
+    with extent.files.path().open("rb", buffering=0) as file:
+        for start in (entry.position, 0) if entry is not None and entry.position > 0 else (0,):
+            scan = scan_segment(file.fileno(), extent.valid_bytes, extent.base, where, start=start)
+            for position, header in scan:
+                if header.next_offset <= offset:
+                    continue
+                if position == start > 0:
+                    break  # the index entry is wrong
+                if header.base_offset < offset:
+                    raise CorruptFile(where, position, f"cannot split the segment at offset {offset}: a batch spans it")
+                return position
+    raise scan.problem or CorruptFile(where, scan.good_bytes, "the segment changed while it was being read")
+
+
 def _scan(
     fd: int, start: int, size_bytes: int, base: int, stop: int | None, where: str
 ) -> tuple[BatchHeader | None, int, CorruptFile | None]:

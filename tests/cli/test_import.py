@@ -113,12 +113,12 @@ def test_an_archive_serves_it(place: Place, tmp_path: Path) -> None:
     assert [one.offset for one in read] == list(range(350))
 
 
-def test_topics_by_pattern_and_what_is_left_out(place: Place) -> None:
+def test_topics_are_selected_by_pattern(place: Place) -> None:
     place.take(*TOPICS)
     (place.source / "delrec-0" / "partition.metadata").unlink()
     code, told = place.told("--topic", "codec-*", "--topic", "delrec")
-    assert (code, told["segments"], told["outcome"]) == (1, 5, "done")
-    assert [(one["topic"], "partition.metadata" in one["reason"]) for one in told["left"]] == [("delrec", True)]
+    assert (code, told["segments"], told["outcome"], told["left"]) == (0, 7, "done", [])
+    assert (bases(place.bucket, "delrec"), bases(place.bucket, "txn")) == ([75, 150], [])
     assert bases(place.bucket, "codec-none") == SEGMENTS
     assert head(place.bucket, "codec-none")["copied_to"] == 350
     assert place("--topic", "nothing-*").code == 2
@@ -244,10 +244,11 @@ def test_active_segments_of_a_kafka_that_was_stopped_for_good(place: Place) -> N
     code, told = place.told("--active", "--topic", "codec-*")
     assert (code, told["active_segments"], told["active_bytes"]) == (0, 0, 0)
     code, told = place.told("--active", "--topic", "multi")
-    assert (code, [one["reason"] for one in told["left"]]) == (
-        1,
-        ["segment 0 has grown since it was imported as an active one"],
-    )
+    assert (code, told["segments"]) == (3, 0), "the checkpoints do not cover the new record"
+    (place.source / "recovery-point-offset-checkpoint").unlink()
+    code, told = place.told("--active", "--topic", "multi")
+    assert (code, told["segments"], told["left"]) == (0, 1, [])
+    assert f"multi-1: OK: offsets 0 to {int(ends['multi-1']) + 1}" in place.verified()
 
 
 def test_a_source_that_is_not_there_is_refused_and_nothing_is_made(place: Place) -> None:

@@ -1,42 +1,45 @@
-"""`tierd import`: log directories of a Kafka, copied into a bucket without a broker."""
+"""`tierd import`: copies Kafka log directories into a bucket, without a broker."""
 
 import asyncio
 import os
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
+from contextlib import ExitStack, closing
 from dataclasses import asdict, replace
+from functools import cache
 from pathlib import Path
 from typing import Any
 
 import click
 
 from tierd.base.clock import SystemClock
-from tierd.base.errors import StartRefused
+from tierd.base.errors import StartRefused, Usage
 from tierd.base.exits import Exit
-from tierd.base.ids import ID_BYTES, Uuid
+from tierd.base.ids import ID_BYTES, TopicPartition, Uuid
 from tierd.cli.alone import alone_in
-from tierd.cli.import_views import Left, look
 from tierd.cli.offline import check_there
 from tierd.cli.places import dry_run_option, json_option
 from tierd.cli.screen import print_json, size, verb_progress
 from tierd.config.load import Options, load
 from tierd.config.model import Settings
 from tierd.config.state_files import CATALOG, REGISTRY
+from tierd.remote.failures import printable
 from tierd.remote.keyring import load_ring
-from tierd.remote.open import limits_of, open_store
+from tierd.remote.open import Bucket, limits_of, open_store, parse_location
 from tierd.storage.disk import PosixDisk
 from tierd.storage.folders import make_folder
-from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.catalog import Catalog
 from tierd.tiering.forecast import copy_requests
+from tierd.tiering.importing.dry_run import plan_import
+from tierd.tiering.importing.report import ImportReport
+from tierd.tiering.importing.run import run_import
+from tierd.tiering.importing.source import Notice, Sources, find_sources
+from tierd.tiering.importing.staging import Upload
 from tierd.tiering.options import TiererOptions
-from tierd.tiering.plan import uncopied
-from tierd.tiering.verbs import Outcome, VerbProgress, VerbResult
+from tierd.tiering.verbs import Outcome, VerbProgress
 
 _HOLDER = "import_id"
 _PATH = click.Path(path_type=Path)
-_EXITS = {Outcome.DONE: Exit.DONE, Outcome.PINNED: Exit.PINNED}
-_EXITS |= dict.fromkeys((Outcome.UNAVAILABLE, Outcome.LOST), Exit.BUCKET_SILENT)
 
 
 @click.command("import")
@@ -63,154 +66,150 @@ def import_logs(
     dry_run: bool,
     as_json: bool,
 ) -> int:
-    """Copy all closed segments of a Kafka's log directories into a bucket, for `tierd archive` and all that reads it.
+    """Copy the closed segments of Kafka log directories into a bucket.
 
-    Nothing is written to the directories; the Kafka may run. Segments at or above the first offset of an open
-    transaction, or not flushed, are left for a later import, as the active ones are. The same command goes on where an
-    earlier one has ended, however it did. The bucket belongs to the state directory then: one that somebody else has
-    claimed is refused.
+    The directories are only read, so Kafka may be running. Segments that are not flushed and replicated, or not before
+    every open transaction, are left for a later import. Running the command again, with the same or another replica,
+    continues the import and adds records that the bucket lacks. The bucket must not have another owner.
 
-    Exit code 3 when more than active ones is left, 1 when a partition cannot be imported; the others are.
+    Exit code 1: records are missing or cannot be imported; everything else is imported. Exit code 3: closed segments
+    are left for a later import. Exit code 5: the bucket is unavailable.
     """
     settings = load(Options(config=config, state=state, remote=remote, sets=sets))
     if (settings.state_dir / REGISTRY).exists():
-        raise StartRefused(f"{settings.state_dir} is a tierd's state directory: say another --state")
-    directories = tuple(one.absolute() for one in sources)
+        raise StartRefused(f"{settings.state_dir} is the state directory of a daemon: use another --state")
+    directories = tuple(path.absolute() for path in sources)
     check_there(directories)
+    _check_outside(directories, settings)
+    found = find_sources(directories, topics, replace(settings.topic_defaults, tiering=True), include_active=active)
     if dry_run:
-        return _dry_run(settings, directories, topics, active=active, as_json=as_json)
-    make_folder(PosixDisk(), settings.state_dir)
-    with alone_in(settings.state_dir, "another import runs there"), verb_progress("import") as show:
+        return _dry_run(settings, found, as_json=as_json)
+    report = _import(settings, found)
+    if as_json:
+        extra = {"outcome": report.outcome.value, "detail": report.detail, "undeleted": report.undeleted}
+        print_json(_document(settings, report, dry_run=False) | extra)
+    else:
+        _show(report, "imported", report.detail)
+    if report.outcome in (Outcome.UNAVAILABLE, Outcome.LOST):
+        return Exit.BUCKET_SILENT
+    if report.errors or report.outcome is Outcome.FAILED:
+        return Exit.FAILED
+    return Exit.PINNED if report.deferred else Exit.DONE
 
-        def report(now: VerbProgress) -> None:
+
+def _check_outside(directories: Sequence[Path], settings: Settings) -> None:
+    """Kafka refuses to start if its log directory has a subdirectory that is not a partition."""
+    assert settings.remote.url is not None
+    location = parse_location(settings.remote.url)
+    written = {"--state": settings.state_dir} | (
+        {"--remote": Path(location.bucket)} if location.scheme == "file" else {}
+    )
+    for option, path in written.items():
+        for directory in directories:
+            if not path.exists() and path.resolve().is_relative_to(directory.resolve()):
+                raise Usage(f"{option} {path} is inside the source {directory}, which an import must not change")
+
+
+def _open_bucket(settings: Settings, clock: SystemClock) -> Bucket:
+    remote = settings.remote
+    assert remote.url is not None
+    return open_store(remote.url, remote, disk=PosixDisk(), clock=clock, limits=limits_of(remote, clock))
+
+
+def _import(settings: Settings, sources: Sources) -> ImportReport:
+    from tierd.daemon.identity import identity  # imports the whole daemon
+
+    clock, disk, state_dir = SystemClock(), PosixDisk(), settings.state_dir
+    ring = load_ring(settings.remote.encryption.key_files, settings.remote.encryption.active)
+    make_folder(disk, state_dir)
+    with alone_in(state_dir, "another import runs there"), verb_progress("import") as show:
+
+        def on_progress(now: VerbProgress) -> None:
             show(asdict(now) | {"detail": ""})
 
-        catalog = Catalog.open(settings.state_dir / CATALOG)
-        try:
-            views, left = look(directories, topics, _layers(settings), catalog, active=active)
-        except BaseException:
-            catalog.close()
-            raise
-        result = asyncio.run(_import(settings, catalog, views, report))
-    document = _document(settings, result.segments, result.bytes, _left(result, left), dry_run=False) | _active(views)
-    if as_json:
-        print_json(document | {"outcome": result.outcome.value, "detail": result.detail})
-    else:
-        _show(document, "imported", result.detail)
-    return _exit(_EXITS.get(result.outcome, Exit.FAILED), left)
+        bucket = replace(_open_bucket(settings, clock), ring=ring)
+        catalog = Catalog.open(state_dir / CATALOG)
+        holder = catalog.get(_HOLDER) or str(Uuid(os.urandom(ID_BYTES)))
+        catalog.put(_HOLDER, holder)
+        owner = identity(Uuid.parse(holder), state_dir.stat().st_ino)
+        options = TiererOptions(remote=settings.remote, state_dir=state_dir)
+        return asyncio.run(run_import(options, clock, disk, bucket, catalog, sources, owner, on_progress))
 
 
-def _exit(code: Exit, left: Sequence[Left]) -> int:
-    if code is not Exit.DONE or not left:
-        return code
-    return Exit.FAILED if any(one.failed for one in left) else Exit.PINNED
+def _dry_run(settings: Settings, sources: Sources, *, as_json: bool) -> int:
+    clock, path = SystemClock(), settings.state_dir / CATALOG
+    with ExitStack() as stack:
+        catalog = stack.enter_context(closing(Catalog.open(path))) if path.exists() else None
 
+        @cache
+        def open_bucket() -> Bucket:
+            bucket = _open_bucket(settings, clock)
+            stack.callback(bucket.store.close)
+            return bucket
 
-def _layers(settings: Settings) -> Any:
-    return replace(settings.topic_defaults, tiering=True)
-
-
-async def _import(settings: Settings, catalog: Catalog, views: Sequence[PartitionView], report: Any) -> VerbResult:
-    """The catalog is closed then."""
-    from tierd.daemon.identity import identity  # heavy: everything that runs
-    from tierd.tiering.backfill import backfill
-
-    assert settings.remote.url is not None
-    clock, disk = SystemClock(), PosixDisk()
-    holder = catalog.get(_HOLDER) or str(Uuid(os.urandom(ID_BYTES)))
-    catalog.put(_HOLDER, holder)
-    ring = load_ring(settings.remote.encryption.key_files, settings.remote.encryption.active)
-    limits = limits_of(settings.remote, clock)
-    bucket = open_store(settings.remote.url, settings.remote, disk=disk, clock=clock, limits=limits)
-    who = identity(Uuid.parse(holder), settings.state_dir.stat().st_ino)
-    options = TiererOptions(remote=settings.remote, state_dir=settings.state_dir)
-    return await backfill(options, clock, disk, replace(bucket, ring=ring), catalog, views, who, report)
-
-
-def _dry_run(
-    settings: Settings, directories: Sequence[Path], topics: Sequence[str], *, active: bool, as_json: bool
-) -> int:
-    """By what the state directory knows; the bucket is not asked."""
-    path = settings.state_dir / CATALOG
-    catalog = Catalog.open(path) if path.exists() else None
-    try:
-        views, left = look(directories, topics, _layers(settings), catalog, active=active)
-        planned = {view.name: _planned(view, catalog) for view in views}
-    finally:
-        if catalog is not None:
-            catalog.close()
-    chosen = [segment for one in planned.values() for segment in one]
+        report = plan_import(sources, open_bucket, catalog, PosixDisk(), clock.now_ms())
     requests: Counter[str] = Counter()
-    for segment in chosen:
-        if segment.size_bytes:
-            requests += copy_requests(segment.size_bytes, settings.remote.part_bytes)
-    rows = [_plan_row(view, planned[view.name]) for view in views]
-    pinned = [Left(view.name, view.pinned_by, failed=False) for view in views if view.pinned_by]
-    document = _document(settings, len(chosen), _bytes(chosen), [_row(one) for one in (*left, *pinned)], dry_run=True)
-    document |= {"requests": dict(sorted(requests.items())), "planned": rows} | _active(views)
+    for upload in (upload for uploads in report.planned.values() for upload in uploads if upload.size_bytes):
+        requests += copy_requests(upload.size_bytes, settings.remote.part_bytes)
+    rows = [_plan_row(name, uploads) for name, uploads in report.planned.items()]
     if as_json:
-        print_json(document)
+        extra = {"requests": dict(sorted(requests.items())), "planned": rows}
+        print_json(_document(settings, report, dry_run=True) | extra)
     else:
         for row in rows:
             if row["segments"]:
                 what = f"offsets {row['start']} to {row['stop'] - 1}, {row['segments']} segments, {size(row['bytes'])}"
                 click.echo(f"{row['topic']}-{row['partition']}: {what}")
-        _show(document, "would be imported", f"{sum(requests.values())} requests")
-    return Exit.DONE
+        _show(report, "would be imported", f"{sum(requests.values())} requests")
+    return Exit.FAILED if report.errors else Exit.DONE
 
 
-def _plan_row(view: PartitionView, segments: Sequence[SegmentView]) -> dict[str, Any]:
-    """Ends are exclusive."""
-    start, stop = (segments[0].base, segments[-1].next_base) if segments else (None, None)
-    facts = {"segments": len(segments), "bytes": _bytes(segments), "start": start, "stop": stop}
-    return {"topic": view.name.topic, "partition": view.name.partition, **facts}
-
-
-def _planned(view: PartitionView, catalog: Catalog | None) -> list[SegmentView]:
-    row = None if catalog is None else catalog.partition(view.id)
-    some = uncopied(view, None if row is None else row.copied_to)
-    return [one for one in some if one.next_base <= view.last_stable]
-
-
-def _active(views: Sequence[PartitionView]) -> dict[str, int]:
-    """What only the source has still, as its writer goes on with it; none with --active."""
-    sizes = [one.active_bytes for one in views if one.active_bytes]
-    return {"active_segments": len(sizes), "active_bytes": sum(sizes)}
-
-
-def _bytes(segments: Sequence[SegmentView]) -> int:
-    return sum(one.size_bytes for one in segments)
-
-
-def _left(result: VerbResult, left: Sequence[Left]) -> list[dict[str, Any]]:
-    rows = [_row(one) for one in left]
-    for one in result.left:
-        rows.append({"topic": one.topic, "partition": one.part.partition, "reason": one.waiting.detail})
-    return rows
-
-
-def _row(one: Left) -> dict[str, Any]:
-    return {"topic": one.name.topic, "partition": one.name.partition, "reason": one.reason}
-
-
-def _document(
-    settings: Settings, segments: int, size_bytes: int, left: Sequence[Mapping[str, Any]], *, dry_run: bool
-) -> dict[str, Any]:
-    """What --json prints."""
+def _plan_row(name: TopicPartition, uploads: Sequence[Upload]) -> dict[str, Any]:
+    """`stop` is exclusive."""
     return {
-        "url": settings.remote.url,
-        "dry_run": dry_run,
-        "segments": segments,
-        "bytes": size_bytes,
-        "left": list(left),
+        "topic": name.topic,
+        "partition": name.partition,
+        "segments": len(uploads),
+        "bytes": sum(upload.size_bytes for upload in uploads),
+        "start": uploads[0].start if uploads else None,
+        "stop": uploads[-1].stop if uploads else None,
     }
 
 
-def _show(document: Mapping[str, Any], done: str, detail: str) -> None:
-    for row in document["left"]:
-        click.echo(f"left: {row['topic']}-{row['partition']}: {row['reason']}", err=True)
-    if document["active_segments"]:
-        what = f"{document['active_segments']} active segments, {size(document['active_bytes'])}"
-        click.echo(f"not imported: {what}: --active takes them once Kafka is stopped for good", err=True)
-    more = f"; {detail}" if detail else ""
-    click.echo(f"{done}: {document['segments']} segments, {size(document['bytes'])}{more}")
+def _sorted(notices: Sequence[Notice]) -> list[Notice]:
+    return sorted(notices, key=lambda notice: notice.name)
+
+
+def _rows(notices: Sequence[Notice], **fields: object) -> list[dict[str, object]]:
+    return [
+        {"topic": notice.name.topic, "partition": notice.name.partition, "reason": notice.reason, **fields}
+        for notice in _sorted(notices)
+    ]
+
+
+def _document(settings: Settings, report: ImportReport, *, dry_run: bool) -> dict[str, object]:
+    return {
+        "url": settings.remote.url,
+        "dry_run": dry_run,
+        "segments": report.segments,
+        "bytes": report.size_bytes,
+        "replaced": report.replaced,
+        "left": _rows(report.errors, failed=True) + _rows(report.deferred, failed=False),
+        "warnings": _rows(report.warnings),
+        "active_segments": report.active_segments,
+        "active_bytes": report.active_bytes,
+    }
+
+
+def _show(report: ImportReport, done: str, detail: str) -> None:
+    for label, notices in (("warning", report.warnings), ("left", report.errors), ("left", report.deferred)):
+        for notice in _sorted(notices):
+            click.echo(f"{label}: {notice.name}: {printable(notice.reason)}", err=True)
+    if report.undeleted is not None:
+        click.echo(f"warning: {printable(report.undeleted)}", err=True)
+    if report.active_segments:
+        what = f"{report.active_segments} active segments, {size(report.active_bytes)}"
+        click.echo(f"not imported: {what}: use --active after Kafka's final shutdown", err=True)
+    replaced = f", {report.replaced} of them replacements" if report.replaced else ""
+    more = f"; {printable(detail)}" if detail else ""
+    click.echo(f"{done}: {report.segments} segments{replaced}, {size(report.size_bytes)}{more}")

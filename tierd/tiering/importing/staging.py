@@ -1,0 +1,258 @@
+"""Prepares the files that the copier reads for one upload of an import. Blocking.
+
+The copier needs a complete segment under its plain name. A source segment that is used as it is gets symbolic links;
+anything else is written to a temporary file. Nothing here has to survive a crash.
+"""
+
+import os
+import shutil
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import closing, suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import NamedTuple, Self
+
+from tierd.base.disk import Disk
+from tierd.base.errors import CorruptFile, TierdError
+from tierd.remote.open import Bucket
+from tierd.storage import names
+from tierd.storage.aborted import AbortedEntries
+from tierd.storage.header import BatchHeader
+from tierd.storage.index import MAX_RELATIVE
+from tierd.storage.names import Suffix
+from tierd.storage.scan import scan_segment
+from tierd.storage.snapshot import open_transactions, parse_snapshot
+from tierd.storage.txnindex import AbortedEntry, encode_txn_index
+from tierd.storage.view import SegmentView
+from tierd.tiering.importing.source import SourceLog, SourceSegment
+from tierd.tiering.restore.pieces import whole
+from tierd.tiering.restore.segment import fetch_segment
+from tierd.tiering.rows import CatalogSegment
+from tierd.tiering.snapshots import snapshot_at
+
+_COPY_BYTES = 4 << 20
+
+
+class ByteRange(NamedTuple):
+    path: Path
+    start: int
+    stop: int
+
+
+@dataclass(frozen=True, slots=True)
+class Upload:
+    """One segment to upload: the source's batches with offsets in [start, stop)."""
+
+    sources: tuple[SourceSegment, ...]
+    ranges: tuple[ByteRange, ...]
+    """One for each of *sources*."""
+    start: int
+    stop: int
+    replaces: CatalogSegment | None = None
+    """The archived segment with the same range."""
+    merge: bool = False
+    """Whether the batches of the archived segment are kept. Nothing is uploaded if the source adds none."""
+
+    @classmethod
+    def of(
+        cls,
+        sources: Sequence[SourceSegment],
+        start: int,
+        stop: int,
+        replaces: CatalogSegment | None = None,
+        merge: bool = False,
+    ) -> Self:
+        """Raises CorruptFile if a batch spans *start* or *stop*, OSError."""
+        ranges = tuple(ByteRange(source.extent.files.path(), *source.byte_range(start, stop)) for source in sources)
+        return cls(tuple(sources), ranges, start, stop, replaces, merge)
+
+    @property
+    def size_bytes(self) -> int:
+        return _size(self.ranges)
+
+    @property
+    def is_certain(self) -> bool:
+        """False if only a comparison with the archived batches can show whether the source adds any."""
+        return not self.merge or self.replaces is None or self.size_bytes > self.replaces.remote.size_bytes
+
+
+class Workspace:
+    """A temporary directory for one partition. The caller creates and removes *root*."""
+
+    def __init__(self, root: Path, disk: Disk, log: SourceLog) -> None:
+        self._disk = disk
+        self._log = log
+        self._links, self._staged, self._fetched = root / "source", root / "staged", root / "archived"
+
+    def open_transactions(self, offset: int) -> list[tuple[int, int]]:
+        """(first offset, producer id) of each transaction that is open at *offset*. Raises CorruptFile, OSError."""
+        return open_transactions(parse_snapshot(self._snapshot(offset)))
+
+    def stage(self, upload: Upload, bucket: Bucket) -> tuple[Path, SegmentView] | None:
+        """Return the directory and segment to copy; None if the archive already has all of its records.
+
+        Raises CorruptFile, OSError, and what reading the bucket raises.
+        """
+        first = upload.sources[0]
+        is_whole = (upload.start, upload.stop) == (first.base, first.next_base) and not upload.merge
+        if is_whole and first.extent.valid_bytes == first.extent.file_bytes:
+            self._snapshot(upload.stop)
+            return self._links, first.view()
+        _recreate(self._staged)
+        ranges: Sequence[ByteRange] | None = upload.ranges
+        aborted = [entry for source in upload.sources for entry in _aborted(source.extent.files.path(Suffix.TXN_INDEX))]
+        if upload.merge and upload.replaces is not None:
+            _recreate(self._fetched)
+            fetch_segment(bucket, self._disk, self._fetched, [whole(upload.replaces.remote)], 0, lambda _: None)
+            ranges = _merge(self._fetched / names.log_file(upload.start), upload)
+            aborted += _aborted(self._fetched / names.txn_index_file(upload.start))
+        if ranges is None:
+            return None
+        if _size(ranges) > MAX_RELATIVE:
+            raise TierdError(
+                f"cannot replace the segment with offsets {upload.start} to {upload.stop - 1}: it would exceed 2 GiB;"
+                " import the topic under another prefix (--remote), with another --state"
+            )
+        self._concatenate(ranges, self._staged / names.log_file(upload.start))
+        self._write_sidecars(upload, aborted)
+        append_ms = max(source.extent.append_ms for source in upload.sources)
+        return self._staged, SegmentView(
+            base=upload.start,
+            next_base=upload.stop,
+            size_bytes=_size(ranges),
+            largest_timestamp_ms=None,
+            append_ms=max(append_ms, upload.replaces.remote.append_ms if upload.replaces else 0),
+        )
+
+    def _write_sidecars(self, upload: Upload, aborted: Iterable[AbortedEntry]) -> None:
+        """The copier builds the offset and time indexes, and adds aborted transactions that the index lacks."""
+        start, stop, staged = upload.start, upload.stop, self._staged
+        by_marker = {entry.marker_offset: entry for entry in aborted if start <= entry.marker_offset < stop}
+        if by_marker:
+            entries = [by_marker[marker] for marker in sorted(by_marker)]
+            self._disk.write_new(staged / names.txn_index_file(start), encode_txn_index(entries))
+        if start > self._log.segments[0].base or start in self._log.files.present[Suffix.SNAPSHOT]:
+            self._disk.write_new(staged / names.snapshot_file(start), self._snapshot(start))
+        archived = self._fetched / names.snapshot_file(stop)
+        keep = upload.merge and upload.sources[-1].next_base < stop and archived.exists()
+        self._disk.write_new(
+            staged / names.snapshot_file(stop), archived.read_bytes() if keep else self._snapshot(stop)
+        )
+        self._link_epochs(staged)
+
+    def _snapshot(self, offset: int) -> bytes:
+        """The producer state at *offset*. It is kept, so that no segment is replayed again for the next one."""
+        self._link_source()
+        path = self._links / names.snapshot_file(offset)
+        with suppress(FileNotFoundError, CorruptFile):
+            parse_snapshot(raw := path.read_bytes())
+            return raw
+        before = [segment for segment in self._log.segments if segment.base < offset]
+        views = [segment.view() for segment in before]
+        if before and before[-1].next_base > offset:
+            views[-1] = replace(views[-1], next_base=offset, size_bytes=before[-1].byte_range(0, offset)[1])
+        raw = snapshot_at(self._links, views, offset)
+        path.unlink(missing_ok=True)  # never write through a link to the source
+        self._disk.write_new(path, raw)
+        return raw
+
+    def _link_source(self) -> None:
+        if self._links.exists():
+            return
+        self._links.mkdir()
+        files, bases = self._log.files, {segment.base for segment in self._log.segments}
+        for suffix, marks in files.present.items():
+            for offset, mark in marks.items():
+                if suffix is Suffix.SNAPSHOT or offset in bases:
+                    target = files.directory / names.segment_file(offset, suffix, mark)
+                    (self._links / names.segment_file(offset, suffix)).symlink_to(target)
+        self._link_epochs(self._links)
+
+    def _link_epochs(self, directory: Path) -> None:
+        name = names.LEADER_EPOCH_CHECKPOINT
+        (directory / name).symlink_to(self._log.files.directory / name)
+
+    def _concatenate(self, ranges: Iterable[ByteRange], target: Path) -> None:
+        written = 0
+        with closing(self._disk.open(target, create=True)) as writer:
+            for path, start, stop in ranges:
+                with path.open("rb", buffering=0) as reader:
+                    for position in range(start, stop, _COPY_BYTES):
+                        piece = os.pread(reader.fileno(), min(_COPY_BYTES, stop - position), position)
+                        writer.pwrite(piece, written)
+                        written += len(piece)
+
+
+def _size(ranges: Iterable[ByteRange]) -> int:
+    return sum(stop - start for _, start, stop in ranges)
+
+
+def _recreate(directory: Path) -> None:
+    shutil.rmtree(directory, ignore_errors=True)
+    directory.mkdir()
+
+
+def _aborted(path: Path) -> list[AbortedEntry]:
+    try:
+        return list(AbortedEntries.from_bytes(path.read_bytes(), 0, str(path), None).since(0))
+    except (FileNotFoundError, CorruptFile):
+        return []
+
+
+class _Batch(NamedTuple):
+    header: BatchHeader
+    location: ByteRange
+
+
+def _merge(archived: Path, upload: Upload) -> list[ByteRange] | None:
+    """The batches of both sides in offset order; None if the source adds no record.
+
+    Raises CorruptFile, and TierdError if the two sides have different records at the same offset.
+    """
+    old_batches = _batches([ByteRange(archived, 0, archived.stat().st_size)], upload.start)
+    new_batches = _batches(upload.ranges, upload.start)
+    old, new = next(old_batches, None), next(new_batches, None)
+    merged: list[ByteRange] = []
+    gained = False
+    while chosen := old or new:
+        if old is None or new is None:
+            overlap = False
+        elif (
+            overlap := old.header.base_offset < new.header.next_offset
+            and new.header.base_offset < old.header.next_offset
+        ):
+            _require_same_batch(old.header, new)
+            chosen = new if new.header.count > old.header.count else old
+        elif new.header.base_offset < old.header.base_offset:
+            chosen = new
+        gained |= chosen is new
+        if merged and (merged[-1].path, merged[-1].stop) == chosen.location[:2]:
+            merged[-1] = merged[-1]._replace(stop=chosen.location.stop)
+        else:
+            merged.append(chosen.location)
+        if overlap or chosen is old:
+            old = next(old_batches, None)
+        if overlap or chosen is new:
+            new = next(new_batches, None)
+    return merged if gained else None
+
+
+def _require_same_batch(old: BatchHeader, new: _Batch) -> None:
+    """Compaction removes records from a batch and sets its delete horizon, but keeps its end and leader epoch."""
+    header = new.header
+    rewritten = old.count != header.count or old.delete_horizon or header.delete_horizon
+    same_place = (old.next_offset, old.leader_epoch) == (header.next_offset, header.leader_epoch)
+    if not same_place or not (rewritten or old.crc == header.crc):
+        raise TierdError(
+            f"{new.location.path} and the bucket have different records at offset {header.base_offset}; import this"
+            " source under another prefix (--remote), with another --state"
+        )
+
+
+def _batches(ranges: Iterable[ByteRange], base: int) -> Iterator[_Batch]:
+    for path, start, stop in ranges:
+        with path.open("rb", buffering=0) as file:
+            scan = scan_segment(file.fileno(), stop, base, str(path), start=start)
+            for position, header in scan:
+                yield _Batch(header, ByteRange(path, position, position + header.size_bytes))
+            scan.require_whole()

@@ -13,33 +13,38 @@ from typing import Any
 from tierd import __version__
 from tierd.base.errors import CorruptFile, TierdError, Usage
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
+from tierd.broker.partition_status import PartitionStatus
 from tierd.broker.problems import Kind, lost_offsets
 from tierd.broker.registry import Registry, TopicRow
 from tierd.broker.status import untiered
 from tierd.config.model import Settings
-from tierd.config.resolve import TopicDefaults
+from tierd.config.resolve import TopicDefaults, is_internal
 from tierd.config.state_files import ARCHIVE_DATA, CATALOG, REGISTRY, SET_ASIDE
 from tierd.remote.view import RemotePartition, Waiting
 from tierd.storage import names
-from tierd.storage.checkpoints import parse_checkpoint
+from tierd.storage.checkpoints import read_checkpoint
 from tierd.storage.database import DatabaseDamaged
+from tierd.storage.directory import NO_TOPIC_ID
 from tierd.storage.disk import PosixDisk
 from tierd.storage.gaps import GapFile, Recorded
-from tierd.storage.index import OffsetIndex
-from tierd.storage.metadata import parse_meta_properties, parse_partition_metadata
-from tierd.storage.scan import SegmentScan
+from tierd.storage.identity import read_identity, topic_id_of
+from tierd.storage.inspection import SegmentFiles, list_log_directory, measure_segment, resolve_files
 from tierd.tiering.archive.naming import Claimant, names_of
 from tierd.tiering.catalog import Catalog
 
 STOPPED = Waiting("unknown", "tierd is not running")
+_NO_ID = f"{NO_TOPIC_ID}; if Kafka never assigned one, run `tierd assign-ids` (docs/import.md)"
 
 
 @dataclass(frozen=True, slots=True)
 class LocalSegment:
-    base: int
-    path: Path
+    files: SegmentFiles
     size_bytes: int
     append_ms: int
+
+    @property
+    def base(self) -> int:
+        return self.files.base
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +54,7 @@ class Local:
     segments: tuple[LocalSegment, ...]
     topic_id: Uuid | None
     log_start: int | None
+    log_end: int
     directory: Path
 
 
@@ -83,7 +89,13 @@ def offline_status(settings: Settings) -> dict[str, object]:
         for row in rows
         for gap in row["gaps"]
     ]
-    here = {"directories": directories, "problems": lost, "partitions": rows}
+    identified = {row["topic"] for row in rows if row["topic_id"] is not None}
+    without_id = [
+        {"kind": Kind.UNIDENTIFIED.value, "where": str(found.directory / str(tp)), "detail": _NO_ID}
+        for tp, found in sorted(local.items())
+        if tp.topic not in identified and not is_internal(tp.topic)
+    ]
+    here = {"directories": directories, "problems": [*lost, *without_id], "partitions": rows}
     return {"version": __version__, "running": False, **unknown, **here}
 
 
@@ -105,9 +117,9 @@ def check_there(directories: Iterable[Path]) -> None:
 def _directory(path: Path, partitions: int, problem: OSError | None) -> dict[str, object]:
     """One row of `directories`, as a running daemon gives it."""
     try:
-        meta = parse_meta_properties((path / names.META_PROPERTIES).read_bytes())
-        stat = os.statvfs(path)
-        known, free = str(meta.directory_id), stat.f_bavail * stat.f_frsize
+        meta, stat = read_identity(path), os.statvfs(path)
+        known = None if meta is None or meta.directory_id is None else str(meta.directory_id)
+        free = None if meta is None else stat.f_bavail * stat.f_frsize
     except (OSError, CorruptFile):
         known, free = None, None
     return {
@@ -164,56 +176,27 @@ def registered(path: Path) -> tuple[list[TopicRow], str | None]:
 
 def _local_partitions(directory: Path) -> Iterator[tuple[TopicPartition, Local]]:
     starts = _checkpoint(directory / names.LOG_START_CHECKPOINT)
-    for entry in sorted(os.scandir(directory), key=lambda entry: entry.name):
-        tp = names.parse_partition_directory(entry.name)
-        segments = tuple(_segments(Path(entry.path))) if tp and entry.is_dir() else ()
-        if tp and segments:
-            yield tp, Local(segments, _topic_id(Path(entry.path)), starts.get(tp), directory)
+    for tp, path in list_log_directory(directory).partitions.items():
+        files = resolve_files(path)
+        if not (bases := files.bases):
+            continue
+        # Only the active segment is read. Kafka and tierd trim a preallocated file when they close it.
+        active = measure_segment(files.segment(bases[-1]))
+        segments = [_closed_segment(files.segment(base)) for base in bases[:-1]]
+        segments.append(LocalSegment(active.files, active.valid_bytes, active.append_ms))
+        yield tp, Local(tuple(segments), topic_id_of(path), starts.get(tp), active.next_offset, directory)
+
+
+def _closed_segment(files: SegmentFiles) -> LocalSegment:
+    stat = files.path().stat()
+    return LocalSegment(files, stat.st_size, stat.st_mtime_ns // 1_000_000)
 
 
 def _checkpoint(path: Path) -> Mapping[TopicPartition, int]:
     try:
-        return parse_checkpoint(path.read_bytes(), str(path))
-    except (FileNotFoundError, CorruptFile):
-        return {}  # only the daemon's recovery may judge it
-
-
-def _topic_id(directory: Path) -> Uuid | None:
-    path = directory / names.PARTITION_METADATA
-    try:
-        return parse_partition_metadata(path.read_bytes(), str(path))
-    except (FileNotFoundError, CorruptFile):
-        return None
-
-
-def _segments(directory: Path) -> list[LocalSegment]:
-    found = []
-    for entry in os.scandir(directory):
-        file = names.parse_segment_file(entry.name)
-        if file is not None and file == names.SegmentFile(file.offset, names.Suffix.LOG):
-            stat = entry.stat()
-            found.append(LocalSegment(file.offset, Path(entry.path), stat.st_size, stat.st_mtime_ns // 1_000_000))
-    return sorted(found, key=lambda segment: segment.base)
-
-
-def log_end_of(last: LocalSegment) -> int:
-    """The offset after the last good batch: a scan from the last index entry on."""
-    index_path = last.path.with_name(names.index_file(last.base))
-    entry = OffsetIndex(index_path.read_bytes(), last.base).last if index_path.exists() else None
-    with last.path.open("rb") as log:
-        for start in (entry.position, 0) if entry and 0 <= entry.position < last.size_bytes else (0,):
-            scan = SegmentScan(
-                lambda position, length: os.pread(log.fileno(), length, position),
-                last.size_bytes,
-                last.base,
-                str(last.path),
-                start=start,
-            )
-            for _ in scan:
-                pass
-            if scan.good_bytes > start:
-                break  # the entry did lead to a batch
-    return scan.next_offset
+        return read_checkpoint(path) or {}
+    except CorruptFile:
+        return {}  # as the daemon does when it starts
 
 
 def _row(
@@ -227,29 +210,27 @@ def _row(
     topic_id = topic.id if topic else local.topic_id if local else None
     remote = catalog.remote_partition(PartitionId(topic_id, tp.partition)) if catalog and topic_id else None
     copied_to = remote.copied_to if remote else None
-    log_end = log_end_of(local.segments[-1]) if local else copied_to
+    log_end = local.log_end if local else copied_to
     adopted = topic is None or topic.adopted
     resolved = layers.resolve(tp.topic, topic.config if topic else {}, adopted=adopted)
     tiered = resolved.remote_storage_enable
     waiting = _waiting(copied_to, log_end) if tiered else untiered(tp.topic, has_tier=layers.tiering)
-    log_start = log_start_of(local, remote)
-    return {
-        "topic": tp.topic,
-        "topic_id": str(topic_id) if topic_id else None,
-        "partition": tp.partition,
-        "directory": str(local.directory) if local else None,
-        "offline": None,
-        "log_start": log_start,
-        "local_start": max(local.segments[0].base, log_start or 0) if local else log_end,
-        "copied_to": copied_to,
-        "log_end": log_end,
-        "gaps": _gaps(set_aside, tp, topic_id),
-        "local_bytes": sum(segment.size_bytes for segment in local.segments) if local else 0,
-        "remote_bytes": remote.size_bytes if remote else None if layers.tiering else 0,
-        "oldest_uncopied_ms": _oldest_uncopied_ms(local, copied_to, log_end) if tiered else None,
-        "compaction": None,  # only the daemon knows how far it has come
-        "waiting": asdict(waiting) if waiting else None,
-    }
+    log_start = log_start_of(local, remote, tiered=tiered)
+    return PartitionStatus(
+        topic=tp.topic,
+        topic_id=str(topic_id) if topic_id else None,
+        partition=tp.partition,
+        directory=str(local.directory) if local else None,
+        log_start=log_start,
+        local_start=max(local.segments[0].base, log_start or 0) if local else log_end,
+        copied_to=copied_to,
+        log_end=log_end,
+        gaps=_gaps(set_aside, tp, topic_id),
+        local_bytes=sum(segment.size_bytes for segment in local.segments) if local else 0,
+        remote_bytes=remote.size_bytes if remote else None if layers.tiering else 0,
+        oldest_uncopied_ms=_oldest_uncopied_ms(local, copied_to, log_end) if tiered else None,
+        waiting=asdict(waiting) if waiting else None,
+    ).row()
 
 
 def _gaps(set_aside: Path, tp: TopicPartition, topic_id: Uuid | None) -> list[list[int]]:
@@ -257,8 +238,10 @@ def _gaps(set_aside: Path, tp: TopicPartition, topic_id: Uuid | None) -> list[li
     return [list(gap) for gap in (*recorded.found, *recorded.lost)]
 
 
-def log_start_of(local: Local | None, remote: RemotePartition | None) -> int | None:
-    """The largest of what disk and bucket were told; else where the data begins."""
+def log_start_of(local: Local | None, remote: RemotePartition | None, *, tiered: bool) -> int | None:
+    """The larger of the log starts that disk and bucket record, or else where the data begins."""
+    if local is not None and not tiered and (remote is None or remote.start is None):
+        return max(local.log_start or 0, local.segments[0].base)
     told = (local.log_start if local else None, remote.log_start if remote else None)
     begins = (local.segments[0].base if local else None, remote.start if remote else None)
     latest = max((offset for offset in told if offset is not None), default=None)

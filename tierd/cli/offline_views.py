@@ -21,7 +21,6 @@ from tierd.cli.offline import (
     Local,
     LocalSegment,
     data_dirs_of,
-    log_end_of,
     log_start_of,
     partitions_of,
     registered,
@@ -103,10 +102,10 @@ def _view(
     copied_to = None if remote is None else remote.copied_to
     if local is None and copied_to is None:
         return None
-    log_end = log_end_of(local.segments[-1]) if local else copied_to or 0
-    log_start = log_start_of(local, remote) or 0
+    log_end = local.log_end if local else copied_to or 0
     adopted = topic is None or topic.adopted
     settings = layers.resolve(tp.topic, topic.config if topic else {}, adopted=adopted)
+    log_start = log_start_of(local, remote, tiered=settings.remote_storage_enable) or 0
     view = remote_only(part, tp, settings, log_start=log_start, log_end=log_end)
     return view if local is None else with_local(view, local)
 
@@ -160,7 +159,7 @@ def _closed(segment: LocalSegment, next_base: int) -> SegmentView:
 
 def _largest_ms(segment: LocalSegment) -> int | None:
     """As its time index says; None without one."""
-    path = segment.path.with_name(names.segment_file(segment.base, names.Suffix.TIME_INDEX))
+    path = segment.files.path(names.Suffix.TIME_INDEX)
     try:
         last = TimeIndex(path.read_bytes(), segment.base).last
     except (FileNotFoundError, CorruptFile):

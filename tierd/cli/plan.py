@@ -86,7 +86,7 @@ def _found(settings: Settings) -> Iterator[Found]:
             yield Found(
                 topic=tp.topic,
                 closed=tuple((one.size_bytes, one.append_ms) for one in closed),
-                index_bytes=sum(_beside(one.path, one.base) for one in closed),
+                index_bytes=sum(_beside(one.files.path(), one.base) for one in closed),
                 active_bytes=active.size_bytes,
                 settings=limits,
                 adopted=adopted,

@@ -1,6 +1,7 @@
 """One data directory: its lock and identity, its checkpoints, and the logs in it. Loop thread only unless said."""
 
 import logging
+from collections import Counter
 from collections.abc import Callable, Collection
 from dataclasses import replace
 from functools import partial
@@ -10,6 +11,7 @@ from uuid import uuid4
 from tierd.base.clock import Clock
 from tierd.base.disk import Disk, publish
 from tierd.base.ids import TopicPartition, Uuid
+from tierd.config.resolve import is_internal
 from tierd.config.topic import KIB, MIB, TopicSettings
 from tierd.config.topic_names import KRAFT_LOG
 from tierd.storage import names
@@ -187,6 +189,9 @@ class LogDirectory:
             if topic_id is not None:
                 one = Found(name=tp, topic_id=topic_id, directory=directory, settings=settings, given=given)
                 found.append(one)
+        for topic, count in Counter(tp.topic for tp in self.unidentified).items():
+            fields = {"topic": topic, "partitions": count}
+            log.error("topic has no id and is read-only; see `tierd assign-ids --help`", extra=fields)
         meter = Meter(self.path, len(found), on_progress)
         for one, loaded in zip(found, open_logs(self._context, found, meter), strict=True):
             opened = self._opened(one, loaded)
@@ -227,11 +232,13 @@ class LogDirectory:
     def _identified(self, tp: TopicPartition, directory: Path, topic_id_for: TopicIdFor) -> Uuid | None:
         known = topic_id_of(directory)
         topic_id = known or topic_id_for(tp)
+        if is_internal(tp.topic) and (topic_id is None or topic_id_for(tp) == stand_in_id(tp.topic)):
+            # Internal topics are never archived, so they need no real id, and Kafka remains free to assign one.
+            return stand_in_id(tp.topic)
         if topic_id is None and tp.topic == KRAFT_LOG:
             self.strange.append(directory.name)
         elif topic_id is None:
             self.unidentified[tp] = directory
-            log.error("partition.metadata is missing or broken: only for reading", extra={"partition": str(tp)})
         elif known is None:
             write_topic_id(directory, self._disk, topic_id)
         if topic_id is not None:  # offsets may have been found lost while it was not known
@@ -277,7 +284,8 @@ class LogDirectory:
             self._files.strike(name, tp)
         self._gaps_of_nobody(tp).forget()
         self._disk.mkdir(directory)
-        write_topic_id(directory, self._disk, topic_id)
+        if not is_internal(tp.topic) or topic_id != stand_in_id(tp.topic):
+            write_topic_id(directory, self._disk, topic_id)
         given = Checkpoints(clean=True, log_start=0)
         found = Found(name=tp, topic_id=topic_id, directory=directory, settings=settings, given=given)
         return self._opened(found, load_log(self._context, directory, tp, topic_id, settings, given))

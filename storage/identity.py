@@ -79,8 +79,8 @@ def identify(directory: Path, disk: Disk, node_id: int, cluster_id: str | None) 
     whole = replace(
         found,
         node_id=node_id,
-        cluster_id=found.cluster_id or cluster_id or str(_new_id()),
-        directory_id=found.directory_id or _new_id(),
+        cluster_id=found.cluster_id or cluster_id or str(generate_id()),
+        directory_id=found.directory_id or generate_id(),
     )
     if whole != found:
         written = time.strftime("%a %b %d %H:%M:%S UTC %Y", time.gmtime())
@@ -89,7 +89,7 @@ def identify(directory: Path, disk: Disk, node_id: int, cluster_id: str | None) 
     return whole
 
 
-def _new_id() -> Uuid:
+def generate_id() -> Uuid:
     """Random, and unlike the ids with a dash in front easy to type after an option."""
     while True:
         found = Uuid(os.urandom(ID_BYTES))

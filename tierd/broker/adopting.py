@@ -8,8 +8,7 @@ from tierd.base.errors import CorruptFile, StartRefused
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.broker.homes import Homes
 from tierd.broker.registry import Registry, TopicRow
-from tierd.config.resolve import is_internal
-from tierd.storage.checkpoints import parse_checkpoint
+from tierd.storage.checkpoints import read_checkpoint
 from tierd.storage.directory import LogDirectory
 from tierd.storage.header import HEADER_BYTES
 from tierd.storage.log import Log
@@ -45,10 +44,9 @@ def refuse_copies(rows: Mapping[str, TopicRow], found: Mapping[str, Mapping[int,
 
 def listed(directory: LogDirectory, file: str) -> frozenset[TopicPartition]:
     """The partitions that checkpoint *file* of the directory lists."""
-    path = directory.path / file
     try:
-        return frozenset(parse_checkpoint(path.read_bytes(), str(path)))
-    except (FileNotFoundError, CorruptFile):
+        return frozenset(read_checkpoint(directory.path / file) or ())
+    except CorruptFile:
         return frozenset()  # The directory has reported it.
 
 
@@ -132,8 +130,7 @@ def without_id(
 ) -> Iterator[tuple[TopicRow, dict[int, Log]]]:
     """Topics of which nobody knows the id, as the registry would have them, with their logs.
 
-    Left out are those that have the name of a topic that is *known*, partitions that two directories have, for nobody
-    can say which one counts, and the broker's own topics, which must be written to.
+    Left out are those that have the name of a topic that is *known*, and partitions that are in two directories.
     """
     found: dict[str, dict[int, list[Log]]] = {}
     for directory in directories:
@@ -141,6 +138,6 @@ def without_id(
             found.setdefault(name.topic, {}).setdefault(name.partition, []).append(logged)
     for topic, numbers in sorted(found.items()):
         logs = {number: claims[0] for number, claims in sorted(numbers.items()) if len(claims) == 1}
-        if logs and topic not in known and not is_internal(topic):
+        if logs and topic not in known:
             stand_in = next(iter(logs.values())).topic_id
             yield TopicRow(id=stand_in, name=topic, partitions=max(numbers) + 1, created_ms=now_ms, adopted=True), logs

@@ -16,8 +16,9 @@ from tierd.base.ids import TopicPartition, Uuid
 from tierd.config.model import Remote
 from tierd.remote.keys import TopicFileKey
 from tierd.remote.open import Bucket, open_store
+from tierd.remote.topic_ids import read_topic_ids
 from tierd.remote.topics import read_topic
-from tierd.storage.identity import topic_id_of
+from tierd.storage.identity import stand_in_id, topic_id_of
 from tierd.storage.names import parse_partition_directory
 from tierd.tiering.catalog import Catalog
 
@@ -75,12 +76,15 @@ def of_neighbours(data_dirs: Iterable[Path]) -> Source:
 
 
 def of_catalog(path: Path) -> Source:
+    """Adopted topics are left to the bucket, because only it knows whether tierd assigned their id."""
+
     def ids(topic: str) -> list[Uuid]:
         if not path.exists():
             return []
         catalog = Catalog.open(path)
         try:
-            return [one.topic_id for one in catalog.topics() if one.topic == topic and one.deleted_ms is None]
+            living = [one for one in catalog.topics() if one.topic == topic and one.deleted_ms is None]
+            return [] if any(one.adopted for one in living) else [one.topic_id for one in living]
         finally:
             catalog.close()
 
@@ -103,9 +107,13 @@ def of_bucket(remote: Remote, disk: Disk, clock: Clock) -> Source:
 
 
 def _living(bucket: Bucket, topic: str) -> Iterator[Uuid]:
+    """An id that tierd assigned is never taken by name alone: `tierd assign-ids` compares the records first."""
+    if read_topic_ids(bucket.store, bucket.keys, topic)[0].histories:
+        return
     for info in bucket.store.list(f"{bucket.keys.topics_folder}{topic}-"):
         key = bucket.keys.parse(info.key)
-        if isinstance(key, TopicFileKey) and key.topic == topic:
+        # Version 0.1.0 also wrote topic files for topics without an id.
+        if isinstance(key, TopicFileKey) and key.topic == topic and key.topic_id != stand_in_id(topic):
             file = read_topic(bucket.store, bucket.keys, topic, key.topic_id)
             if file is not None and file.deleted_ms is None:
                 yield key.topic_id

@@ -1,0 +1,100 @@
+"""`tierd assign-ids`: gives topic ids to the partitions of an adopted directory that have none."""
+
+from contextlib import ExitStack
+from dataclasses import asdict
+from fnmatch import fnmatchcase
+from pathlib import Path
+
+import click
+
+from tierd.base.clock import SystemClock
+from tierd.base.errors import StartRefused
+from tierd.base.exits import Exit
+from tierd.cli.offline import check_there, registered
+from tierd.cli.places import dry_run_option, json_option, place_options
+from tierd.cli.screen import print_json
+from tierd.config.load import Options, load
+from tierd.config.model import OWN
+from tierd.config.state_files import REGISTRY
+from tierd.daemon.assign_ids import Assignment, IdOrigin, assign_topic_ids
+from tierd.remote.failures import printable
+from tierd.remote.open import open_store
+from tierd.storage.dirlock import DirectoryLock
+from tierd.storage.disk import PosixDisk
+
+_ORIGINS = {
+    IdOrigin.REGISTRY: "from the registry",
+    IdOrigin.PARTITIONS: "from the topic's other partitions",
+    IdOrigin.BUCKET: "continues the topic in the bucket",
+    IdOrigin.NEW: "new",
+}
+
+
+@click.command("assign-ids")
+@place_options
+@click.option("--remote", metavar="URL", help="The bucket; by default the one that the state directory uses.")
+@click.option("--topic", "topics", metavar="PATTERN", multiple=True, help="Only matching topics; may be repeated.")
+@click.option("--set", "sets", metavar="KEY=VALUE", multiple=True, help="Any setting; may be repeated.")
+@dry_run_option
+@json_option
+def assign_ids(
+    config: Path | None,
+    data: tuple[Path, ...],
+    state: Path | None,
+    remote: str | None,
+    topics: tuple[str, ...],
+    sets: tuple[str, ...],
+    dry_run: bool,
+    as_json: bool,
+) -> int:
+    """Write a topic id to every partition directory that has none, so that tierd can append to it and archive it.
+
+    Stop tierd and Kafka first. With a bucket, a topic that continues an imported or watched one gets the same id. The
+    command can be repeated after an interruption.
+
+    Exit code 1 if a topic cannot be given an id; the other topics get theirs.
+    """
+    settings = load(Options(config=config, data=data, state=state, remote=remote, sets=sets), need_data=True)
+    if settings.mode != OWN:
+        raise click.UsageError(f"assign-ids is for mode own; mode {settings.mode} never changes partition directories")
+    check_there(settings.data_dirs)
+    clock, disk = SystemClock(), PosixDisk()
+    with ExitStack() as stack:
+        for path in () if dry_run else settings.data_dirs:
+            stack.callback(DirectoryLock(path).release)
+        rows, stored_url = registered(settings.state_dir / REGISTRY)
+        url = settings.remote.url or stored_url
+        if stored_url not in (None, url):
+            raise StartRefused(f"{settings.state_dir} uses the bucket {stored_url}, not {url}: omit --remote")
+        bucket = None if url is None else open_store(url, settings.remote, disk=disk, clock=clock)
+        if bucket is not None:
+            stack.callback(bucket.store.close)
+        results = []
+        for result in assign_topic_ids(
+            settings.data_dirs,
+            {row.name: row.id for row in rows},
+            bucket,
+            disk,
+            now_ms=clock.now_ms(),
+            wanted=lambda topic: not topics or any(fnmatchcase(topic, pattern) for pattern in topics),
+            dry_run=dry_run,
+        ):
+            results.append(result)
+            if not as_json:
+                _show(result)
+    failed = sum(result.error is not None for result in results)
+    if as_json:
+        found = [asdict(result) | {"topic_id": result.topic_id and str(result.topic_id)} for result in results]
+        print_json({"url": url, "dry_run": dry_run, "topics": found})
+    else:
+        click.echo(f"{len(results) - failed} topics {'would be given' if dry_run else 'were given'} an id")
+    return Exit.FAILED if failed else Exit.DONE
+
+
+def _show(result: Assignment) -> None:
+    for label, text in (("error", result.error), ("warning", result.warning)):
+        if text is not None:
+            click.echo(f"{label}: {result.topic}: {printable(text)}", err=True)
+    if result.origin is not None:
+        topic_id = f"{result.topic_id} " if result.topic_id else ""
+        click.echo(f"{result.topic}: {topic_id}({_ORIGINS[result.origin]}), {len(result.partitions)} partitions")

@@ -8,7 +8,7 @@ import json
 import logging
 import threading
 from collections.abc import Collection
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from tierd.base.disk import Disk, publish
@@ -30,10 +30,16 @@ class Recorded:
     """Not judged yet."""
     lost: tuple[Gap, ...] = ()
     """The bucket did not have them either."""
+    reserved_end: int = 0
+    """Offsets below this were assigned before the log lost its end. Appends must not start below it."""
 
     def within(self, log_start: int, log_end: int) -> "Recorded":
         """Those that are not wholly outside of the log."""
-        return Recorded(_within(self.found, log_start, log_end), _within(self.lost, log_start, log_end))
+        reserved_end = self.reserved_end if self.reserved_end > log_end else 0
+        return Recorded(_within(self.found, log_start, log_end), _within(self.lost, log_start, log_end), reserved_end)
+
+    def is_lost(self, gap: Gap) -> bool:
+        return any(start <= gap[0] and gap[1] <= stop for start, stop in self.lost)
 
     def holds(self, gap: Gap) -> bool:
         return any(start <= gap[0] and gap[1] <= stop for start, stop in (*self.found, *self.lost))
@@ -56,7 +62,7 @@ class GapFile:
         """None of either kind when the file is missing or broken."""
         try:
             document = json.loads(self._path.read_text())
-            return Recorded(_pairs(document["found"]), _pairs(document["lost"]))
+            return Recorded(_pairs(document["found"]), _pairs(document["lost"]), int(document.get("reserved_end", 0)))
         except FileNotFoundError:
             return Recorded()
         except (ValueError, KeyError, TypeError) as error:
@@ -67,13 +73,20 @@ class GapFile:
         """Note one as found; durable when it returns. Raises DiskFull, OSError."""
         now = self.load()
         if not now.holds(gap):
-            self.save(Recorded(_apart((*now.found, gap)), now.lost))
+            self.save(replace(now, found=_apart((*now.found, gap))))
+
+    def reserve(self, end: int) -> None:
+        """Record that offsets below *end* were assigned; durable when it returns. Raises DiskFull, OSError."""
+        now = self.load()
+        if end > now.reserved_end:
+            self.save(replace(now, reserved_end=end))
 
     def take_over(self, other: "GapFile") -> None:
         """What *other* says is said here from now on, and there no more. Raises DiskFull, OSError."""
         if other._path.exists():
             mine, theirs = self.load(), other.load()
-            self.save(Recorded(_apart((*mine.found, *theirs.found)), merged((*mine.lost, *theirs.lost))))
+            found, lost = _apart((*mine.found, *theirs.found)), merged((*mine.lost, *theirs.lost))
+            self.save(Recorded(found, lost, max(mine.reserved_end, theirs.reserved_end)))
             other.forget()
 
     def forget(self) -> None:
@@ -84,7 +97,8 @@ class GapFile:
     def save(self, gaps: Recorded) -> None:
         """Durable when it returns. Raises DiskFull, OSError."""
         make_folder(self.disk, self._path.parent)
-        publish(self.disk, self._path, json.dumps({"found": gaps.found, "lost": gaps.lost}).encode())
+        document = {"found": gaps.found, "lost": gaps.lost, "reserved_end": gaps.reserved_end}
+        publish(self.disk, self._path, json.dumps(document).encode())
 
 
 class Gaps:
@@ -131,7 +145,20 @@ class Gaps:
 
     def note(self, gap: Gap) -> None:
         """One more is found; `keep` it before anything is done that hides it."""
-        self._now = Recorded(_apart((*self._now.found, gap)), self._now.lost)
+        self._now = replace(self._now, found=_apart((*self._now.found, gap)))
+
+    @property
+    def reserved_end(self) -> int:
+        """See `Recorded.reserved_end`."""
+        return self._now.reserved_end
+
+    def lose_reserved(self, log_end: int) -> None:
+        """Record the offsets from *log_end* to `reserved_end` as lost; durable when it returns."""
+        self._become(replace(self._now, lost=merged((*self._now.lost, (log_end, self._now.reserved_end)))))
+
+    def cancel_reserved(self) -> None:
+        """Allow the reserved offsets to be assigned again; durable when it returns."""
+        self._become(replace(self._now, reserved_end=0))
 
     def keep(self) -> None:
         """Make durable what is noted. Any thread. Raises DiskFull, OSError."""
@@ -142,7 +169,7 @@ class Gaps:
         """Of *asked* what is found is judged: *healed* are gaps no more, others are lost. Durable when it returns."""
         lost = (gap for gap in self._now.found if gap in asked and gap not in healed)
         left = tuple(gap for gap in self._now.found if gap not in asked)
-        self._become(Recorded(left, merged((*self._now.lost, *lost))))
+        self._become(replace(self._now, found=left, lost=merged((*self._now.lost, *lost))))
 
     def _become(self, gaps: Recorded) -> None:
         with self._lock:

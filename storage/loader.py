@@ -11,12 +11,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from tierd.base.disk import publish
-from tierd.base.errors import CorruptFile
+from tierd.base.errors import CorruptFile, StartRefused
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.config.topic import TopicSettings
 from tierd.storage.batch import BatchHeader
 from tierd.storage.compaction.unfinished import end_of
 from tierd.storage.context import LogContext
+from tierd.storage.errors import UnknownFormat
+from tierd.storage.format_check import check_formats
 from tierd.storage.gaps import Gap
 from tierd.storage.header import HEADER_BYTES, parse_header
 from tierd.storage.indexing import IndexBuilder
@@ -78,9 +80,17 @@ def load_log(
     checkpoints: Checkpoints,
     meter: Meter | None = None,
 ) -> LoadedLog:
-    """Raises OSError; damage to files is repaired or set aside, never raised. Any thread: nothing of what the context
-    holds for the loop (open descriptors, indexes in memory) is touched."""
-    return _Loader(context, directory, name, topic_id, settings, checkpoints, meter or Meter(directory, 1)).load()
+    """Raises OSError, and StartRefused for an unknown message format; damage to files is repaired or set aside, never
+    raised. Any thread: nothing of what the context holds for the loop (open descriptors, indexes in memory) is touched.
+    """
+    try:
+        check_formats(directory, None if checkpoints.clean else checkpoints.recovery_point)
+        return _Loader(context, directory, name, topic_id, settings, checkpoints, meter or Meter(directory, 1)).load()
+    except UnknownFormat as error:
+        raise StartRefused(
+            f"cannot open partition {name}: {error}. The file was not changed. Upgrade tierd, or move {directory} "
+            "out of the data directory"
+        ) from error
 
 
 def pending(directory: Path, checkpoints: Checkpoints) -> tuple[int, int]:
@@ -149,7 +159,8 @@ class _Loader:
         point = log_end if self._given.clean else min(self._given.recovery_point, log_end)
         if log_end < self._given.recovery_point:
             facts = {"partition": str(self._name), "log_end": log_end, "was_durable": self._given.recovery_point}
-            log.error("the log has lost its end: these offsets are given out again", extra=facts)
+            log.error("the log has lost its end; appends continue after the lost offsets", extra=facts)
+            self._gaps.reserve(self._given.recovery_point)
         log_start = self._log_start(segments.first.base)
         forgetful = segments.first.base > 0 and (rebuilt or not remembered)
         return LoadedLog(
@@ -223,6 +234,8 @@ class _Loader:
     def _empty(self, files: PartitionFiles) -> LoadedLog:
         """No log at all: begin at log start."""
         start = self._given.log_start or 0
+        if start < self._given.recovery_point:
+            self._gaps.reserve(self._given.recovery_point)
         segment = Segment(self._directory, start, self._context.fds)
         segment.create_files(
             self._disk,
@@ -305,6 +318,7 @@ class _Loader:
             self._now_ms,
             self._meter,
             self._gaps.add,
+            self._gaps.reserve,
         )
         if offset >= start:
             return recovery, found is not None
@@ -336,8 +350,10 @@ class _Loader:
             while segment.size_bytes and closed < i:
                 closed = self._close(segments, closed)  # none before this one can become the active one again
         lost = self._lost(recovery, ends, [segment.base for segment in segments.since(first + 1)])
-        while lost and lost[-1] and not segments.active.size_bytes:
-            # What lay before this segment is lost, and it holds nothing itself: the log ends before the loss.
+        while lost and lost[-1] and not segments.active.size_bytes and not self._gaps.load().is_lost(lost[-1]):
+            # The offsets before this empty segment are missing, and the bucket may have some of them. The log ends
+            # before them until `Log.begin` knows.
+            self._gaps.reserve(segments.active.base)
             lost.pop()
             ends.pop()
             remove_files(segments.drop_last(), self._disk)

@@ -8,6 +8,7 @@ from collections.abc import Callable, Collection
 from pathlib import Path
 
 from tierd.base.ids import TopicPartition, Uuid
+from tierd.config.resolve import is_internal
 from tierd.config.topic import TopicSettings
 from tierd.storage.appending import Appended, SeedFiles, restart_empty, set_aside, stamp, write_whole
 from tierd.storage.batch import BatchHeader, ControlType, encode_control_batch, patch
@@ -82,15 +83,30 @@ class Log(ReadableLog):
 
         *first_append* is where the bucket's copy ends: when the disk has fallen behind, the log restarts empty there,
         with *seed* as its memory; the old local segments are set aside. With *over* also when the disk has more: what
-        it has is another history. Raises EpochRefused, DiskFull, OSError.
+        it has is another history. Offsets that were assigned and that neither tier has become a gap. Raises
+        EpochRefused, DiskFull, OSError.
         """
         first_append = max(first_append, self.log_start)
+        if over or is_internal(self.name.topic):  # no client keeps positions in an internal topic
+            self._gaps.cancel_reserved()
         if over or first_append > self.log_end:
             self._restart_at(first_append, seed, over=over)
+        if self._gaps.reserved_end > self.log_end:
+            self._skip_lost_offsets()
         self._drop_below(self.log_start)  # what a cut has brought back
         self._lineage.enter(epoch, self.log_end)
         self.leader_epoch = epoch
         self._begun = True
+
+    def _skip_lost_offsets(self) -> None:
+        """Start a segment after the lost offsets. Consumers may have seen them, so they are never assigned again."""
+        end = self._gaps.reserved_end
+        self._gaps.lose_reserved(self.log_end)
+        log.error("offsets are lost", extra={"partition": self._where, "start": self.log_end, "stop": end})
+        self._roll_to(end)
+        self.log_end = end
+        self._find_last_stable()
+        self._show()
 
     def _restart_at(self, offset: int, seed: SeedFiles | None, *, over: bool) -> None:
         beyond = offset == self.log_start > self.log_end  # Kafka deletes all segments then
@@ -228,12 +244,15 @@ class Log(ReadableLog):
         """
         if not self._segments.active.size_bytes:
             return False
+        self._roll_to(self.log_end)
+        return True
+
+    def _roll_to(self, base: int) -> None:
         context = self._context
         roll_segments(
-            self._segments, self.log_end, context.fds, context.disk, context.indexes, self._snapshots,
+            self._segments, base, context.fds, context.disk, context.indexes, self._snapshots,
             self._producers, self._settings,
         )  # fmt: skip
-        return True
 
     def maybe_roll(self, now_ms: int) -> bool:
         """Housekeeping: roll a segment that has been written to for `segment.ms`."""

@@ -144,9 +144,12 @@ class ReadableLog:
         while offset >= self.local_start and not self._is_judged_on(offset):
             first, last = self._gaps.pass_by(offset, stop) if self._gaps else (offset, stop)
             try:
-                return self._reader.read(first, max_bytes, last, end, committed=committed)
+                found = self._reader.read(first, max_bytes, last, end, committed=committed)
             except SegmentsChanged:  # each segment is settled once
                 continue
+            if found.length or last == stop:
+                return found
+            offset = last  # compaction has removed everything up to the next gap
         return EMPTY_SLICE  # the bucket has it, the next read goes there
 
     def _is_judged_on(self, offset: int) -> bool:

@@ -12,8 +12,10 @@ from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import TopicPartition
 from tierd.storage.aborted import AbortedEntries
-from tierd.storage.batch import BatchHeader
+from tierd.storage.batch import BatchHeader, size_at
+from tierd.storage.errors import UnknownFormat
 from tierd.storage.gaps import Gap
+from tierd.storage.header import LENGTH_END, MIN_BATCH_BYTES
 from tierd.storage.indexing import IndexBuilder
 from tierd.storage.lineage import Lineage
 from tierd.storage.names import Suffix
@@ -51,7 +53,8 @@ def walk_segment(
     """Walk the good batches of a segment, or of its first *size_bytes*; those at or above *stop*, the next segment's
     base, are not good.
 
-    Any thread: the descriptor is its own. *meter* had been told to expect the segment.
+    Any thread: the descriptor is its own. *meter* had been told to expect the segment. Raises UnknownFormat, so that
+    no caller repairs such a batch.
     """
     size_bytes = segment.size_bytes if size_bytes is None else size_bytes
     with segment.handle.path.open("rb", buffering=0) as file:
@@ -70,6 +73,8 @@ def walk_segment(
                 break
             end = header.next_offset
             on_batch(fd, position, header)
+    if isinstance(scan.problem, UnknownFormat):
+        raise scan.problem
     if meter is not None:
         meter.segment_done()
     return scan
@@ -144,8 +149,11 @@ class Recovery:
         now_ms: int,
         meter: Meter | None = None,
         on_gap: Callable[[Gap], None] | None = None,
+        on_lost_end: Callable[[int], None] | None = None,
     ) -> None:
-        """*on_gap* hears of offsets that are lost before the bytes are cut: afterwards nothing tells of them."""
+        """Both callbacks run before bytes are cut. *on_gap* gets the offsets lost between two segments, *on_lost_end*
+        the end offset of valid batches that follow a corrupt one in the last segment."""
+        self._on_lost_end = on_lost_end
         self._name = name
         self._disk = disk
         self._set_aside = set_aside
@@ -194,6 +202,10 @@ class Recovery:
         if scan.good_bytes < segment.size_bytes:
             if next_base is not None and scan.next_offset < next_base and self._on_gap is not None:
                 self._on_gap((scan.next_offset, next_base))
+            if next_base is None and self._on_lost_end is not None:
+                end = _end_after_corruption(segment, scan.good_bytes, scan.next_offset)
+                if end > scan.next_offset:
+                    self._on_lost_end(end)
             reason = scan.problem.reason if scan.problem is not None else ""
             cut = cut_off(self._set_aside, self._disk, self._name, segment, scan.good_bytes, scan.next_offset, reason)
             segment.size_bytes = scan.good_bytes
@@ -221,6 +233,17 @@ class Recovery:
             self._disk.unlink(segment.path(Suffix.TXN_INDEX))
         segment.set_aborted(aborted)
         segment.write_indexes(self._disk, trim=True, anew=True)
+
+
+def _end_after_corruption(segment: Segment, position: int, next_offset: int) -> int:
+    """Return the end offset of the valid batches after the corrupt one at *position*, or *next_offset* if none."""
+    with segment.handle.path.open("rb", buffering=0) as file:
+        frame = os.pread(file.fileno(), LENGTH_END, position)
+        if len(frame) < LENGTH_END or size_at(frame) < MIN_BATCH_BYTES:
+            return next_offset
+        scan = scan_segment(file.fileno(), segment.size_bytes, segment.base, start=position + size_at(frame))
+        scan.next_offset = next_offset
+        return max((header.next_offset for _, header in scan), default=next_offset)
 
 
 def _named_behind(segment: Segment, end: int, next_base: int) -> list[AbortedEntry]:

@@ -14,6 +14,7 @@ from functools import partial
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import TopicPartition
 from tierd.storage.context import LogContext
+from tierd.storage.errors import UnknownFormat
 from tierd.storage.gaps import Gap, Gaps
 from tierd.storage.index import ENTRY_BYTES as OFFSET_ENTRY_BYTES
 from tierd.storage.index import OffsetIndex
@@ -146,7 +147,9 @@ def _ending(context: LogContext, segment: Segment, stop: int) -> _Ending:
     try:
         size = min(os.fstat(fd).st_size, segment.size_bytes)
         try:
-            _, first, _, _ = next(heads(fd, 0, size, segment.where), (0, segment.base, 0, 0))
+            _, first, _, _ = next(heads(fd, 0, size, segment.where, segment.base), (0, segment.base, 0, 0))
+        except UnknownFormat:
+            raise
         except CorruptFile as error:
             return _Ending(0, segment.base, error.reason)
         if not segment.base <= first < stop:
@@ -167,7 +170,7 @@ def _walk(segment: Segment, fd: int, size: int, entries: OffsetEntries) -> _Endi
     expected = entries.relatives[-1] + entries.base if len(entries) else None
     end = segment.base
     try:
-        for at, base, last, batch_bytes in heads(fd, begin, size, segment.where):
+        for at, base, last, batch_bytes in heads(fd, begin, size, segment.where, segment.base):
             if expected is not None and last != expected:
                 raise CorruptFile(segment.where, at, f"the index says {expected} where the batch ends at {last}")
             if base < end:
@@ -175,7 +178,7 @@ def _walk(segment: Segment, fd: int, size: int, entries: OffsetEntries) -> _Endi
             expected = None
             position, end = at + batch_bytes, last + 1
     except CorruptFile as error:
-        if expected is not None:
+        if expected is not None or isinstance(error, UnknownFormat):
             raise
         return _Ending(position, end, error.reason)
     return _Ending(position, end)

@@ -108,7 +108,7 @@ class LogModel(RuleBasedStateMachine):
     def begin(self) -> None:
         self.epoch += 1
         self.log.begin(self.epoch, 0)
-        self.model.skip_to(self.log.log_start)
+        self.model.skip_to(max([self.log.log_start, *(stop for _, stop in self.log.gaps)]))
         self.local_limit = self.log.local_start
 
     # -- appending --
@@ -232,7 +232,7 @@ class LogModel(RuleBasedStateMachine):
         raw = slice_bytes(self.log, offset, max_bytes)
         found = [header for _, header in walk(raw)]
         if not found:  # of a compacted log nothing tells that the last records before its end were lost in a cut
-            assert self.log.settings.compacted
+            assert self.log.settings.compacted or any(stop == self.log.log_end for _, stop in self.log.gaps)
             assert list(self.log.batches(offset)) == []
             return
         assert found[0].next_offset > offset

@@ -90,7 +90,7 @@ def test_no_answer_goes_over_a_loss(tmp_path: Path) -> None:
 
 
 def test_a_loss_at_the_end_leaves_nothing_of_what_lay_behind_it(tmp_path: Path) -> None:
-    """The segment after the loss is empty: the log ends before the loss, and knows of no marker from there."""
+    """The segment after the loss is empty: the log continues after the gap, and knows of no marker in it."""
     place = Place(tmp_path, SMALL)
     directory = place.open()
     log = place.new_log(directory)
@@ -106,7 +106,8 @@ def test_a_loss_at_the_end_leaves_nothing_of_what_lay_behind_it(tmp_path: Path) 
     path.write_bytes(raw)
     again = place.open().logs[TP]
     again.begin(1, 0)
-    assert (again.log_end, again.last_stable, again.aborted(0, 100)) == (lost, first, ())
+    assert (again.log_end, again.last_stable, again.aborted(0, 100)) == (lost + 2, first, ())
+    assert again.gaps == ((lost, lost + 2),)
     end(again, commit=True)
     assert seen(again, 0) == {first}
 

@@ -99,15 +99,17 @@ def check(place: Place, promise: Promise, *, survives: bool) -> None:
 
 def goes_on(log: Log) -> None:
     """Epochs rise, the producer is remembered exactly as far as the log reaches."""
-    log.begin(max(log.leader_epoch, 0) + 1, 0)
     end = log.log_end
+    log.begin(max(log.leader_epoch, 0) + 1, 0)
+    resumed = log.log_end
+    assert resumed == end or (end, resumed) in log.gaps
     if end - 2 >= log.local_start:
         again = log.append(batch(2, size=60, producer=(PRODUCER, 0, end - 2), at_ms=T0 + end - 2), now_ms=T0)
         assert again.duplicate
         assert again.first_offset == end - 2
     done = log.append(batch(2, size=60, producer=(PRODUCER, 0, end), at_ms=T0), now_ms=T0)
-    assert (done.first_offset, done.duplicate) == (end, False)
-    assert log.view().log_end == end + 2
+    assert (done.first_offset, done.duplicate) == (resumed, False)
+    assert log.view().log_end == resumed + 2
 
 
 def steps_of_a_life(root: Path) -> int:

@@ -86,7 +86,7 @@ def test_damage_ends_the_look_back(tmp_path: Path) -> None:
     path = log.directory / f"{0:020d}.log"
     directory.close(clean=True)
     raw = bytearray(path.read_bytes())
-    raw[16] = 9  # the magic of the first batch
+    raw[16] = 0xFF  # an impossible magic in the first batch
     path.write_bytes(raw)
     log = reopened(place, 1)
     assert append(log, 4)[1]

@@ -178,8 +178,9 @@ def test_a_segment_of_another_place_is_a_loss_where_it_is_read_again(at: int, tm
     log = place.open().logs[TP]
     log.begin(1, 0)
     kept = [offset for offset in range(0, 120 if at > 0 else start, 2) if not start <= offset < stop]
+    kept.append(log.append(batch(2), now_ms=T0).first_offset)
     assert [header.base_offset for _, header in walk(log_bytes(log))] == kept
-    assert (log.gaps, log.log_end) == (((start, stop),) if at > 0 else (), kept[-1] + 2)
+    assert (log.gaps, log.log_end) == (((start, stop),), (120 if at > 0 else stop) + 2)
 
 
 def test_a_hole_between_whole_segments_is_passed_over(tmp_path: Path) -> None:

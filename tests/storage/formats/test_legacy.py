@@ -4,8 +4,8 @@ import os
 
 import pytest
 
-from tests.kit import legacy
-from tests.kit.legacy import GZIP, LZ4, NONE, SNAPPY, T0_MS, message, message_set, numbered
+from kit import legacy
+from kit.legacy import GZIP, LZ4, NONE, SNAPPY, T0_MS, message, message_set, numbered
 from tierd.base.errors import CorruptFile
 from tierd.storage.batch import check_crc, encode_batch, parse_header, walk
 from tierd.storage.errors import UnknownFormat

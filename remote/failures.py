@@ -25,8 +25,8 @@ BUCKET_ERRORS = (RemoteUnavailable, RequestRefused, NotFound, PreconditionFailed
 _NEEDS_OPERATOR = (AccessRefused, BucketFull, BucketMissing, KeyMissing)
 _MAX_ERROR_CHARS = 1_000
 _FREE_SPACE = (
-    "to free space, raise the quota, or lower retention.ms or retention.bytes and tierd.delete.delay.ms of a topic;"
-    " do not delete objects by hand"
+    "to free space, lower retention.ms or retention.bytes and tierd.delete.delay.ms of a topic;"
+    " do not delete the archive's objects by hand"
 )
 
 

@@ -10,10 +10,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Self
 
+from tierd.base.errors import DiskFull
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.spans import Span, covers
 from tierd.remote.heads import Gap
-from tierd.remote.keys import ObjectKind
+from tierd.remote.keys import Keys, ObjectKind, SegmentName
 from tierd.remote.view import RemotePartition
 from tierd.storage.database import open_database
 from tierd.storage.view import SegmentView
@@ -36,6 +37,7 @@ from tierd.tiering.topic_rows import TopicRows
 
 GAPS = "accepted_gaps"
 _DROPPED = "dropped"
+_PREFIX = "key_prefix"
 _MARKS = ", ".join("?" * len(COLUMNS.split(",")))
 _SELECT = f"SELECT {COLUMNS} FROM segments "  # noqa: S608 (names of columns, no input)
 _VIEWS = "SELECT base, next_base, size_bytes, largest_timestamp_ms, append_ms FROM segments "
@@ -58,6 +60,27 @@ class Catalog(TopicRows):
 
     def _segments(self, where: str, values: Sequence[Any] = ()) -> list[CatalogSegment]:
         return [from_row(row) for row in self._rows(_SELECT + where, values)]
+
+    def use_prefix(self, keys: Keys) -> None:
+        """Rewrite the object keys of all segments if the archive has been relocated to another prefix."""
+        if self.get(_PREFIX) == keys.prefix:
+            return
+        moved = []
+        for topic, topic_id, partition, base, segment_id, stem in self._rows(
+            "SELECT topic, topic_id, partition, base, segment_id, stem FROM segments"
+        ):
+            name = SegmentName(
+                topic=topic, topic_id=Uuid(topic_id), partition=partition, base=base, segment_id=Uuid(segment_id)
+            )
+            if (expected := keys.stem(name)) != stem:
+                moved.append((expected, topic_id, partition, base, segment_id))
+        try:
+            with self._commit() as db:
+                db.executemany(f"UPDATE segments SET stem = ? {_OF} AND base = ? AND segment_id = ?", moved)  # noqa: S608
+                db.execute("INSERT OR REPLACE INTO meta VALUES (?, ?)", (_PREFIX, keys.prefix))
+        except DiskFull:
+            if moved:
+                raise
 
     # --- look-ups of readers (SegmentSource) -------------------------------------------------------------------------
     def covering(self, part: PartitionId, offset: int) -> RemoteSegment | None:

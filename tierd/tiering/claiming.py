@@ -13,7 +13,14 @@ from typing import Any, TypeVar
 
 from tierd.base.errors import DiskFull, RemoteUnavailable, StartRefused, TierdError
 from tierd.remote import owner
-from tierd.remote.errors import BucketFull, EpochTaken, NotFound, PreconditionFailed, RequestRefused
+from tierd.remote.errors import (
+    BucketFull,
+    ConditionalWritesRejected,
+    EpochTaken,
+    NotFound,
+    PreconditionFailed,
+    RequestRefused,
+)
 from tierd.remote.failures import BUCKET_ERRORS, is_permanent, printable
 from tierd.remote.view import Claim, ClaimState
 from tierd.tiering.opening import HELD_EPOCH, ArchiveMissing, Survey, Surveyed
@@ -38,7 +45,7 @@ Result = TypeVar("Result")
 _LOOK_S = 0.1
 _RACES = 5
 _TRANSIENT = (RemoteUnavailable, NotFound, PreconditionFailed)
-_NO_EVIDENCE_OF_OWNER = (*BUCKET_ERRORS, EpochTaken, ArchiveMissing)
+_NO_EVIDENCE_OF_OWNER = (*BUCKET_ERRORS, EpochTaken, ArchiveMissing, ConditionalWritesRejected)
 """Errors after which a pending claim stays pending. After EpochTaken, the next survey shows the other owner."""
 
 

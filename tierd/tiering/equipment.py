@@ -56,6 +56,7 @@ async def equip(
     usage = Usage.begin(state_dir / USAGE, clock, remote.url)
     limits = limits_of(remote, clock)
     plain = open_store(remote.url, remote, disk=disk, clock=clock, meter=usage.meter, limits=limits)
+    catalog.use_prefix(plain.keys)
     store = WatchedStore(around(plain.store), clock)
     limits.told.append(store.calls.went_on)
     return Equipment(lock_fd, catalog, usage, store, Bucket(store, plain.keys, plain.url, ring, limits), limits)

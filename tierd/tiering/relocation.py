@@ -5,7 +5,7 @@ Objects are compared by key and size. ETags and modification times may differ.
 
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 from tierd.base.errors import CorruptFile
@@ -13,6 +13,7 @@ from tierd.base.ids import Uuid
 from tierd.remote import owner
 from tierd.remote.archive_id import check_archive, read_archive
 from tierd.remote.heads import Head, read_head
+from tierd.remote.keys import SegmentName
 from tierd.remote.open import Bucket
 from tierd.remote.topics import read_topic
 from tierd.tiering.catalog import Catalog
@@ -20,7 +21,7 @@ from tierd.tiering.lifecycle import CopyState
 from tierd.tiering.losses import Losses, faults
 from tierd.tiering.opening import HELD_EPOCH
 from tierd.tiering.options import TopicState
-from tierd.tiering.rows import CatalogPartition
+from tierd.tiering.rows import CatalogPartition, CatalogSegment
 
 _THREADS = 8
 
@@ -80,7 +81,7 @@ def _partition_problems(
     log_start = 0 if is_owner or head is None else head.log_start
     lost = {loss.segment_id for loss in losses.of(part)}  # already missing in the original
     rows = [
-        row
+        _in_bucket(bucket, row)
         for row in catalog.segments(part, CopyState.COPY_FINISHED)
         if row.released_ms is None and row.remote.next_base > log_start and row.remote.segment_id not in lost
     ]
@@ -90,6 +91,19 @@ def _partition_problems(
     for remote in (row.remote for row in rows if row.remote.segment_id in found):
         problems.append(f"{name}: offsets {remote.base} to {remote.next_base - 1}: {found[remote.segment_id]}")
     return problems
+
+
+def _in_bucket(bucket: Bucket, row: CatalogSegment) -> CatalogSegment:
+    """*row* with the keys that its objects have under the prefix of *bucket*."""
+    remote, part = row.remote, row.remote.part
+    name = SegmentName(
+        topic=remote.topic,
+        topic_id=part.topic_id,
+        partition=part.partition,
+        base=remote.base,
+        segment_id=remote.segment_id,
+    )
+    return replace(row, remote=replace(remote, stem=bucket.keys.stem(name)))
 
 
 def _is_outdated(head: Head | None, partition: CatalogPartition) -> bool:

@@ -74,6 +74,7 @@ class Tierer:
         kind: type[TierState] = TierState,
     ) -> None:
         """*kind* knows whose the bucket and its partitions are."""
+        catalog.use_prefix(bucket.keys)
         self._threads = ThreadPoolExecutor(_THREADS, "bucket")
         self.state = kind(
             options=options,

@@ -22,7 +22,7 @@ from tierd.tiering import ahead
 from tierd.tiering.bucket_look import require_ranged_reads
 from tierd.tiering.deleting import Deleting
 from tierd.tiering.lifecycle import CopyState
-from tierd.tiering.losses import faults_of, list_objects
+from tierd.tiering.losses import faults, faults_of, list_objects
 from tierd.tiering.outlook import MOST_ROWS_IN_ALL, Outlook
 from tierd.tiering.plan import local_start_target, log_start_target, thin_to
 from tierd.tiering.publish import Publisher

@@ -11,8 +11,8 @@ from tierd.storage.directory import NO_TOPIC_ID
 from tierd.storage.gaps import Gap
 
 _NO_ID = (
-    f"{NO_TOPIC_ID}; start with the --state and the --remote that belong to it, or put the file back, or write one "
-    '(docs/operating.md, "A topic that nobody knows")'
+    f"{NO_TOPIC_ID}; if Kafka never assigned one, stop tierd and run `tierd assign-ids`; otherwise start with the "
+    "--state and --remote that belong to this directory, or restore the file (docs/import.md)"
 )
 
 

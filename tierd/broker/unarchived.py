@@ -16,7 +16,7 @@ def unarchived_partitions(partitions: Partitions) -> Iterator[Failure]:
     for directory in partitions.directories:
         for name, path in directory.unidentified.items():
             if _has_tiered_records(partitions, name, opened=name in directory.read_only):
-                yield _failure(name, f"{path} has no topic id")
+                yield _failure(name, f"{path} has no topic id; stop tierd and run `tierd assign-ids`")
 
 
 def _has_tiered_records(partitions: Partitions, name: TopicPartition, *, opened: bool) -> bool:

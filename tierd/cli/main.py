@@ -35,6 +35,7 @@ VERBS = {
     "archive": "Serve a bucket as it is, read-only.",
     "restore": "Make the directories of an archive again from its bucket.",
     "import": "Copy log directories of a Kafka into a bucket, without a broker.",
+    "assign-ids": "Give topic ids to partition directories that have none.",
     "export-metadata": "Write what Kafka's remote log metadata needs to go on from a bucket.",
     "keys": "Manage the keys that segments in the bucket are encrypted under.",
     "users": "Manage users and their passwords.",

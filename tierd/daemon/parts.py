@@ -317,7 +317,7 @@ def _broker(opened: Opened, partitions: Partitions, link: TierLink | None) -> Br
 
 def _topic_states(partitions: Partitions) -> list[TopicState]:
     """Live topics, and deleted ones whose tombstone the bucket does not have yet; Kafka's own are not for it."""
-    live = [topic.row for topic in partitions.topics() if not topic.internal]
+    live = [topic.row for topic in partitions.topics() if not topic.internal and not topic.read_only]
     return [
         TopicState(
             topic=row.name,

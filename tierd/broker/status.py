@@ -8,6 +8,7 @@ from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import PartitionId
 from tierd.broker.homes import Home
 from tierd.broker.partition import Partition
+from tierd.broker.partition_status import PartitionStatus
 from tierd.broker.partitions import Partitions
 from tierd.broker.ports import RemoteTier
 from tierd.broker.problems import problems
@@ -74,26 +75,24 @@ def _offline_rows(
             remote = None if tierer is None else tierer.remote
             logged = away.log
             rows.append(
-                {
-                    "topic": topic.name,
-                    "topic_id": str(topic.id),
-                    "partition": number,
-                    "directory": None if away.home is None else str(away.home.path),
-                    "offline": away.reason,
-                    "log_start": None if logged is None else logged.log_start,
-                    "local_start": None if logged is None else logged.local_start,
-                    "copied_to": None if remote is None else remote.copied_to,
-                    "last_stable": None if logged is None else logged.last_stable,
-                    "log_end": None if logged is None else logged.log_end,
-                    "open_transaction": None if logged is None else logged.pinned_by,
-                    "gaps": [] if logged is None else [list(gap) for gap in logged.gaps],
-                    "local_bytes": None if logged is None else logged.size_bytes,
-                    "remote_bytes": _remote_bytes(remote, has_tier),
-                    "unpublished_log_start": None,
-                    "oldest_uncopied_ms": None if tierer is None else tierer.oldest_uncopied_ms,
-                    "compaction": None,
-                    "waiting": {"reason": "offline", "detail": away.reason},
-                }
+                PartitionStatus(
+                    topic=topic.name,
+                    topic_id=str(topic.id),
+                    partition=number,
+                    directory=None if away.home is None else str(away.home.path),
+                    offline=away.reason,
+                    log_start=None if logged is None else logged.log_start,
+                    local_start=None if logged is None else logged.local_start,
+                    copied_to=None if remote is None else remote.copied_to,
+                    last_stable=None if logged is None else logged.last_stable,
+                    log_end=None if logged is None else logged.log_end,
+                    open_transaction=None if logged is None else logged.pinned_by,
+                    gaps=[] if logged is None else [list(gap) for gap in logged.gaps],
+                    local_bytes=None if logged is None else logged.size_bytes,
+                    remote_bytes=_remote_bytes(remote, has_tier),
+                    oldest_uncopied_ms=None if tierer is None else tierer.oldest_uncopied_ms,
+                    waiting={"reason": "offline", "detail": away.reason},
+                ).row()
             )
     return rows
 
@@ -104,26 +103,25 @@ def _row(
     logged = partition.log
     remote = tierer.remote if tierer is not None else partition.remote
     waiting = _waiting(partition, tierer, has_tier)
-    return {
-        "topic": partition.name.topic,
-        "topic_id": str(partition.id.topic_id) if partition.has_id else None,
-        "partition": partition.name.partition,
-        "directory": None if partition.archived else str(partitions.homes.of(logged).path),
-        "offline": None,
-        "log_start": logged.log_start,
-        "local_start": logged.local_start,
-        "copied_to": None if remote is None else remote.copied_to,
-        "last_stable": logged.last_stable,
-        "log_end": logged.log_end,
-        "open_transaction": logged.pinned_by,
-        "gaps": [list(gap) for gap in _gaps(partition)],
-        "local_bytes": None if isinstance(logged, FollowedLog) else logged.size_bytes,  # Kafka's: not looked at
-        "remote_bytes": _remote_bytes(remote, has_tier and partition.tiered),
-        "unpublished_log_start": partition.unpublished_start,
-        "oldest_uncopied_ms": None if tierer is None else tierer.oldest_uncopied_ms,
-        "compaction": _compaction(partition),
-        "waiting": None if waiting is None else {"reason": waiting.reason, "detail": waiting.detail},
-    }
+    return PartitionStatus(
+        topic=partition.name.topic,
+        topic_id=str(partition.id.topic_id) if partition.has_id else None,
+        partition=partition.name.partition,
+        directory=None if partition.archived else str(partitions.homes.of(logged).path),
+        log_start=logged.log_start,
+        local_start=logged.local_start,
+        copied_to=None if remote is None else remote.copied_to,
+        last_stable=logged.last_stable,
+        log_end=logged.log_end,
+        open_transaction=logged.pinned_by,
+        gaps=[list(gap) for gap in _gaps(partition)],
+        local_bytes=None if isinstance(logged, FollowedLog) else logged.size_bytes,  # Kafka's: not looked at
+        remote_bytes=_remote_bytes(remote, has_tier and partition.tiered),
+        unpublished_log_start=partition.unpublished_start,
+        oldest_uncopied_ms=None if tierer is None else tierer.oldest_uncopied_ms,
+        compaction=_compaction(partition),
+        waiting=None if waiting is None else {"reason": waiting.reason, "detail": waiting.detail},
+    ).row()
 
 
 def _gaps(partition: Partition) -> tuple[tuple[int, int], ...]:

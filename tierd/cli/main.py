@@ -32,6 +32,7 @@ VERBS = {
     "gaps": "Show or accept offsets that the bucket has lost.",
     "verify": "Look whether the bucket still has what it should have.",
     "rebuild": "Make the catalog again from the bucket.",
+    "relocate": "Switch to a complete copy of the archive at another URL.",
     "archive": "Serve a bucket as it is, read-only.",
     "restore": "Make the directories of an archive again from its bucket.",
     "import": "Copy log directories of a Kafka into a bucket, without a broker.",

@@ -11,7 +11,7 @@ from typing import Any
 import click
 
 from tierd.base.clock import SystemClock
-from tierd.base.errors import TierdError, Usage
+from tierd.base.errors import StartRefused, TierdError, Usage
 from tierd.base.exits import Exit, exit_of
 from tierd.base.ids import Uuid
 from tierd.cli.arguments import Bytes, Percent
@@ -75,7 +75,7 @@ def verify(
     if heal and not (data or state or config):
         raise click.UsageError("--heal goes with the place of a tierd that runs: --data, --state or -c")
     with _settings(Options(config=config, data=data, state=state, remote=remote, sets=sets)) as (settings, here):
-        url = settings.remote.url or _stored_url(settings)
+        url = settings.remote.url
         if url is None:
             raise Usage("say which bucket: --remote URL, or the place of a tierd that has one")
         file = resume or (settings.state_dir / VERIFY if here else None)
@@ -116,7 +116,7 @@ def _heal(report: Report, socket: Path) -> None:
 def _settings(options: Options) -> Iterator[tuple[Settings, bool]]:
     """The settings, and whether there is a state directory; with a URL alone nothing here is looked at."""
     if options.data or options.state or options.config or options.remote is None:
-        settings = load(options)
+        settings = _with_stored_remote(load(options))
         yield settings, settings.state_dir.is_dir()
         return
     with TemporaryDirectory(prefix="tierd-") as nowhere:
@@ -124,10 +124,15 @@ def _settings(options: Options) -> Iterator[tuple[Settings, bool]]:
         yield load(alone), False
 
 
-def _stored_url(settings: Settings) -> str | None:
-    from tierd.cli.offline import stored_url  # heavy, and needless for those who say which bucket
+def _with_stored_remote(settings: Settings) -> Settings:
+    from tierd.daemon.remote_binding import with_stored_remote  # heavy, and not needed without a state directory
 
-    return stored_url(settings)
+    try:
+        return with_stored_remote(settings)
+    except (StartRefused, OSError):
+        if settings.remote.url is None:
+            raise
+        return settings  # a bucket that is named can be verified although the registry is unreadable
 
 
 def _unwritten_topics(settings: Settings) -> list[TopicState]:

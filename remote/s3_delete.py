@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 from tierd.base.errors import TierdError
 from tierd.remote.errors import AccessRefused, NotFound, RemoteUnavailable, RequestRefused
 from tierd.remote.failures import printable
+from tierd.remote.key_limits import is_limit_error
 from tierd.remote.retry import Retrier
 from tierd.remote.s3_errors import NOT_FOUND, is_transient
 from tierd.remote.store import DeleteOutcome
@@ -59,7 +60,7 @@ def _send(store: "S3Store", targets: Sequence[Target]) -> dict[Target, str]:
         key = error.get("Key")
         if key is None or is_transient(code):
             raise RemoteUnavailable(f"{key or targets[0][0]}: {text}")
-        if code not in NOT_FOUND:
+        if code not in NOT_FOUND and not is_limit_error(key, code):
             refused[key, error.get("VersionId")] = text
     return _as_asked(targets, refused)
 

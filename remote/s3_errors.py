@@ -17,6 +17,7 @@ from tierd.remote.errors import (
     Throttled,
 )
 from tierd.remote.failures import printable
+from tierd.remote.key_limits import LIMIT_EXPLANATION, is_limit_error
 
 MAPPED = (boto.BotoCoreError, boto.ClientError, urllib3.exceptions.HTTPError, OSError)
 """The exceptions that reading a response body can raise."""
@@ -87,6 +88,10 @@ def _answer(key: str, error: boto.ClientError) -> TierdError:
     message = printable(facts.get("Message") or f"HTTP {status}")
     if code in NOT_FOUND or (code == "404" and error.operation_name == "HeadObject"):
         return NotFound(key, f"{code}: {message}")  # a HEAD response has no body; `S3Store.head` confirms it
+    if is_limit_error(key, code):
+        if error.operation_name in ("GetObject", "DeleteObject"):  # no such object can exist on this server
+            return NotFound(key, f"{code}: {LIMIT_EXPLANATION}")
+        return RequestRefused(key, code, LIMIT_EXPLANATION)
     if _is_full(code, message, status):
         return BucketFull(f"{key}: {code}: {message}; raise the bucket's quota or free space in it")
     return _by_code(key, code, message) or _by_status(key, code, message, status)

@@ -1,15 +1,38 @@
-"""Computes the two head fields that let `verify` tell lost records from compacted ones. Pure."""
+"""Computes the two head fields that let `verify` tell lost records from compacted ones."""
+
+from collections.abc import Iterable, Iterator
 
 from tierd.base.spans import Span, runs
 from tierd.remote.heads import ALL_OFFSETS, Head
+from tierd.storage.inspection import SegmentFiles, measure_segment
 from tierd.storage.view import PartitionView
 from tierd.tiering.options import TopicState
+from tierd.tiering.rows import CatalogSegment
 
 
-def compute_lost(old: Head | None, view: PartitionView | None, log_start: int) -> tuple[Span, ...]:
-    """The next value of `Head.lost`. A loss stays on record until the log start offset passes it."""
-    spans = runs([*(old.lost if old else ()), *(view.lost if view else ())])
-    return tuple(span for span in spans if span[1] > log_start)
+def compute_lost(
+    old: Head | None, view: PartitionView | None, log_start: int, rows: Iterable[CatalogSegment] = ()
+) -> tuple[Span, ...]:
+    """The next value of `Head.lost`, for a head that lists *rows*. Blocking.
+
+    A loss stays on record until the log start offset passes it.
+    """
+    local = () if view is None else (*view.lost, *_find_emptied(view, rows))
+    return tuple(span for span in runs([*(old.lost if old else ()), *local]) if span[1] > log_start)
+
+
+def _find_emptied(view: PartitionView, rows: Iterable[CatalogSegment]) -> Iterator[Span]:
+    """The committed empty segments whose local indexes still refer to records.
+
+    An empty segment has no objects, so this evidence does not reach the bucket with the indexes.
+    """
+    for segment in (row.remote for row in rows if not row.remote.size_bytes and row.remote.base >= view.local_start):
+        try:
+            extent = measure_segment(SegmentFiles(view.directory, segment.base))
+        except OSError:
+            continue  # evicted or compacted in the meantime
+        if not extent.file_bytes and segment.base < extent.indexed_to <= segment.next_base:
+            yield segment.base, segment.next_base
 
 
 def compute_compacted_below(old: Head | None, view: PartitionView | None, topic: TopicState | None) -> int | None:

@@ -23,9 +23,9 @@ def corrupt(log, position, mask, *, checksum):
 
 @SIZE_LIMITS
 @pytest.mark.parametrize("checksum", ["before", "after", None])
-@pytest.mark.parametrize(("byte", "mask"), [(7, 0x10), (11, 0x01)], ids=["earlier timestamp", "later offset"])
+@pytest.mark.parametrize(("byte", "mask"), [(7, 0x10), (11, 0x04)], ids=["earlier timestamp", "later offset"])
 def test_time_lookups_are_correct(tmp_path, whole_bytes, checksum, byte, mask):
-    log = synthetic(1, 20)
+    log = synthetic(1, 20, value_bytes=60)
     part = log.rows.segments[0].layout.timestamp
     raw = log.store.get(log.rows.segments[0].indexes_key)
     is_set = byte == 7

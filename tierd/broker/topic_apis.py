@@ -53,6 +53,7 @@ class CreateTopics:
         config = _config(asked)
         if validate_only:
             checked = self._topics.check(asked.name, partitions, config)
+            await self._topics.check_archivable(asked.name)
             return self._done(asked.name, None, partitions, checked)
         topic = await self._topics.create(asked.name, partitions, config)
         return self._done(topic.name, topic.id, partitions, topic.row.config)

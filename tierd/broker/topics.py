@@ -16,6 +16,7 @@ from tierd.config.resolve import is_internal
 from tierd.config.topic import MAX_PARTITIONS
 from tierd.config.topic_names import collision_key, problem
 from tierd.config.topic_rules import TopicConfigError
+from tierd.remote.key_limits import MAX_PORTABLE_TOPIC_CHARS
 from tierd.storage.log import Log
 from tierd.wire.errors import ErrorCode
 
@@ -23,6 +24,7 @@ log = logging.getLogger(__name__)
 
 _A_TURN = 64
 """Partitions made side by side, and then served."""
+_NAME_CHECK_S = 10
 
 
 class TopicRefused(TierdError):
@@ -72,8 +74,29 @@ class Topics:
         except TopicConfigError as error:
             raise TopicRefused(ErrorCode.INVALID_CONFIG, str(error)) from error
 
+    async def check_archivable(self, name: str) -> None:
+        """Raise TopicRefused if the name is too long for the object store's keys.
+
+        If the store cannot be asked, the name is allowed; a later failure to archive the topic is reported in status.
+        """
+        if self._tier is None or len(name) <= MAX_PORTABLE_TOPIC_CHARS or problem(name) is not None:
+            return
+        try:
+            async with asyncio.timeout(_NAME_CHECK_S):
+                why = await self._tier.check_topic_name(name)
+        except (TierdError, TimeoutError) as error:
+            facts = {"topic": name, "error": str(error) or "timed out"}
+            log.warning("cannot check whether the object store accepts a long topic name", extra=facts)
+            return
+        if why is not None:
+            message = f"Topic name is invalid: it has {len(name)} characters, but {why}"
+            log.warning("topic not created: %s", why, extra={"topic": name})
+            raise TopicRefused(ErrorCode.INVALID_TOPIC_EXCEPTION, message)
+
     async def create(self, name: str, partitions: int, config: Mapping[str, str]) -> Topic:
         """Make the topic. Raises TopicRefused, DiskFull or OSError; then nothing of it stays."""
+        if self._partitions.topic(name) is None:
+            await self.check_archivable(name)
         return await self._changes.whole(self._create(name, partitions, config))
 
     async def _create(self, name: str, partitions: int, config: Mapping[str, str]) -> Topic:

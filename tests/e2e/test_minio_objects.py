@@ -1,0 +1,91 @@
+"""On MinIO: objects that are uploaded again with a new ETag, and topic names that exceed its key limit."""
+
+import json
+import shutil
+
+import pytest
+
+from broker.client import Client, batch
+from kit import tiers
+from kit.cli import tierd
+from kit.daemon import running
+from kit.golden import golden
+from tierd.remote.crc import crc32c
+from tierd.wire.errors import ErrorCode
+
+pytestmark = [pytest.mark.e2e, pytest.mark.s3]
+
+LIMIT = "at most 227 characters"
+
+
+def connect(daemon):
+    host, _, port = daemon.address.rpartition(":")
+    return Client((host, int(port)))
+
+
+def upload_as_multipart(store, key):
+    before, data = store.get_with_info(key)
+    upload = store.begin_upload(key)
+    upload.put_part(1, data, crc32c=crc32c(data))
+    assert upload.complete().etag != before.etag
+
+
+def test_archive_stays_usable_after_every_object_gets_a_new_etag(tmp_path, minio_bucket):
+    there = minio_bucket.below("new-etags")
+    with running(tmp_path / "data", there.url, *there.sets, env=there.env) as daemon:
+        tiers.create(daemon, "t")
+        sent = tiers.fill(daemon, "t", 1)
+        tiers.copy(daemon, roll=True)
+        tiers.evict(daemon)
+        sent += tiers.fill(daemon, "t", 1, start=len(sent))
+        tiers.copy(daemon, roll=True)
+        for key in there.objects():
+            if "/probe-" not in key:
+                upload_as_multipart(there.bucket.store, key)
+        tiers.evict(daemon)
+        tiers.read_back(daemon, "t", sent)
+        tiers.alter(daemon, "t", retention_ms="-1")  # rewrites the topic file
+        tiers.fill(daemon, "t", 1, start=len(sent))
+        tiers.copy(daemon, roll=True)  # rewrites the head
+        assert json.loads(daemon.verb("verify", "--deep", "--json", *there.sets).stdout)["verdict"] == "OK"
+
+
+def test_topic_names_are_accepted_up_to_the_limit(tmp_path, minio_bucket, capsys, monkeypatch):
+    there, longest = minio_bucket.below("long-names"), "n" * 227
+    for name, value in there.env.items():
+        monkeypatch.setenv(name, value)
+
+    def restored_partitions(directory):
+        ended = tierd(capsys, "restore", "--json", "--remote", there.url, *there.sets, "--to", tmp_path / directory)
+        return [row["topic"] for row in json.loads(ended.out)["partitions"]]
+
+    with running(tmp_path / "data", there.url, *there.sets, env=there.env) as daemon, connect(daemon) as client:
+        for length in (228, 249):
+            refused = client.create("n" * length)
+            assert refused.error_code == ErrorCode.INVALID_TOPIC_EXCEPTION
+            assert LIMIT in refused.error_message
+        automatic = client.call(3, 9, topics=[{"name": "n" * 230}], allow_auto_topic_creation=True)
+        assert automatic.topics[0].error_code == ErrorCode.INVALID_TOPIC_EXCEPTION
+        assert client.create(longest, 4).error_code == client.create("other").error_code == 0
+        assert client.produce(longest, batch()).error_code == 0
+        tiers.copy(daemon, roll=True)
+        assert restored_partitions("before") == [longest] * 4 + ["other"]
+        tiers.delete(daemon, longest)
+        tiers.copy(daemon)
+        assert restored_partitions("after") == ["other"]
+
+
+@pytest.mark.parametrize("length", [230, 249])
+def test_adopted_topic_with_a_long_name_reports_the_limit(tmp_path, minio_bucket, length):
+    there = minio_bucket.below(f"adopted-{length}")
+    shutil.copytree(golden("kafka") / "clean" / "codec-none-0", tmp_path / "data" / f"{'n' * length}-0")
+    shutil.copytree(golden("kafka") / "clean" / "codec-gzip-0", tmp_path / "data" / "short-0")
+    with running(tmp_path / "data", there.url, *there.sets, env=there.env) as daemon:
+        copied = daemon.verb("copy", "--wait", expect=None)
+        assert copied.returncode != 0
+        assert LIMIT in copied.stdout + copied.stderr
+        tiers.until("status names the limit", lambda: LIMIT in json.dumps(daemon.status()))
+        tiers.until("the other topic is archived", lambda: daemon.partition("short")["copied_to"])
+        daemon.kill()
+        daemon.start()
+        tiers.until("status names the limit after a restart", lambda: LIMIT in json.dumps(daemon.status()))

@@ -275,7 +275,7 @@ class Publisher:
             log_start=max(log_start, old.log_start if old else 0),
             copied_to=row.copied_to if row else None,
             gaps=joined(old.gaps if old else self.known_gaps(part), (*self._accepting.get(part, ()), *dropped)),
-            lost=compute_lost(old, view, log_start),
+            lost=compute_lost(old, view, log_start, rows),
             compacted_below=compute_compacted_below(old, view, None if topic_row is None else topic_row[0]),
             entries=tuple(entry_of(one) for one in rows),
         )

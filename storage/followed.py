@@ -7,6 +7,7 @@ somebody reads; of the logs that were read last so many stay open (`FollowedLogs
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TypeVar
@@ -25,6 +26,7 @@ from tierd.storage.indexing import IndexBuilder
 from tierd.storage.lineage import Lineage
 from tierd.storage.loader import LoadedLog
 from tierd.storage.log import Log
+from tierd.storage.log_read import is_latest
 from tierd.storage.names import Suffix, partition_directory, segment_file
 from tierd.storage.producers import Producers
 from tierd.storage.segment import Segment
@@ -224,8 +226,25 @@ class FollowedLog(Log):
         """Closed segments are as their owner has left them."""
         segment = self._segments[at]
         measure_closed(segment)
+        self._check_time_index(segment)
         segment.checked = True
         return True
+
+    def _check_time_index(self, segment: Segment) -> None:
+        """Time lookups skip a segment by its last index entry. If that is wrong, rebuild the indexes in memory."""
+        if not segment.size_bytes:
+            return
+        indexes = self._context.indexes.of(segment)
+        if not indexes.offsets.from_log:
+            fd = segment.handle.acquire()
+            try:
+                with suppress(CorruptFile):
+                    if is_latest(segment, fd, indexes.offsets, indexes.times.last):
+                        return
+            finally:
+                segment.handle.release()
+            indexes = self._context.indexes.renew(segment)
+        segment.largest = indexes.times.last
 
     def _with_files(self, offset: int | None, work: Callable[[GrowingEnd], Result], otherwise: Result) -> Result:
         """What *work* gives with the files at hand; *otherwise* where there are none, or none has *offset* any more.

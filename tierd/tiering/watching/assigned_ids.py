@@ -8,7 +8,7 @@ The mapping is saved in the catalog, so that a restart during a bucket outage ca
 import json
 import logging
 from collections import defaultdict
-from collections.abc import Hashable, Iterator, Mapping, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 from tierd.base.errors import RemoteUnavailable, TierdError
@@ -30,6 +30,7 @@ log = logging.getLogger(__name__)
 
 METADATA_WAIT_MS = 10_000
 """How long to wait for Kafka to write `partition.metadata` into a new, empty directory."""
+_PRUNE_INTERVAL_MS = 300_000
 _CATALOG_KEY = "assigned_topic_ids"
 
 
@@ -63,6 +64,8 @@ class IdResolver:
     _resolved: dict[str, _Resolved] = field(default_factory=dict)
     _confirmed: set[tuple[Uuid, ...]] = field(default_factory=set)
     _first_seen_ms: dict[Uuid, int] = field(default_factory=dict)
+    _absent: set[Uuid] = field(default_factory=set)
+    _prune_at_ms: int = 0
     _new_histories: dict[str, str] = field(default_factory=dict)
     _failing: Doubling = field(default_factory=Doubling)
 
@@ -82,7 +85,7 @@ class IdResolver:
         """Resolve the topics that need it, and return whether `Known.assigned_ids` changed. Raises DiskFull."""
         if not self.state.held or not await self._refresh_listing():
             return False
-        assigned, topics = self._prune(self.known.assigned_ids), self._group_replicas()
+        assigned, topics = self._prune(dict(self.known.assigned_ids)), self._group_replicas()
         self.errors = {topic: error for topic, error in self.errors.items() if topic in topics}
         self._resolved = {topic: resolved for topic, resolved in self._resolved.items() if topic in topics}
         try:
@@ -119,15 +122,17 @@ class IdResolver:
                 by_topic[replica.name.topic].append(replica)
         return {topic: group for topic, group in by_topic.items() if any(map(self._needs_resolution, group))}
 
-    def _prune(self, assigned: Mapping[Uuid, Uuid]) -> dict[Uuid, Uuid]:
-        """Forget directories that no longer exist, unless a log directory is offline."""
-        replicas = self.known.look.replicas
-        if replicas.failed or self.log_dirs.left_out or not self.known.look.seen:
-            return dict(assigned)
+    def _prune(self, assigned: dict[Uuid, Uuid]) -> dict[Uuid, Uuid]:
+        """Forget directories that were absent twice in a row. A single scan can miss one that is being renamed."""
+        replicas, now_ms = self.known.look.replicas, self.state.clock.monotonic_ms()
+        if now_ms < self._prune_at_ms or replicas.failed or self.log_dirs.left_out:
+            return assigned
         present = {local for one in (*replicas.by_id.values(), *replicas.removed) for local in one.local_topic_ids}
-        self._first_seen_ms = {local: ms for local, ms in self._first_seen_ms.items() if local in present}
-        self._confirmed = {key for key in self._confirmed if key[0] in present}
-        return {local: topic_id for local, topic_id in assigned.items() if local in present}
+        absent = (assigned.keys() | self._first_seen_ms.keys()) - present
+        gone, self._absent, self._prune_at_ms = absent & self._absent, absent, now_ms + _PRUNE_INTERVAL_MS
+        self._first_seen_ms = {local: ms for local, ms in self._first_seen_ms.items() if local not in gone}
+        self._confirmed = {key for key in self._confirmed if key[0] not in gone}
+        return {local: topic_id for local, topic_id in assigned.items() if local not in gone}
 
     async def _resolve_topic(self, topic: str, replicas: Sequence[Replica], assigned: dict[Uuid, Uuid]) -> None:
         """Raises RemoteUnavailable."""

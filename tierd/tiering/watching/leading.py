@@ -101,8 +101,10 @@ class Leading:
         state, showing, ends = self.state, self._shown.get(part), self.ends.get(part)
         if showing is None or ends is None or ends.leader_epoch != state.epoch_of(part):
             return
+        replica = self.known.replicas.get(part, showing.replica)
+        topic = self.known.topics.get(replica.name.topic)
         try:
-            view = await showing.view(ends, self.known.replicas.get(part, showing.replica).bases[0])
+            view = await showing.view(ends, replica.bases[0], compacted=topic is None or topic.compacted)
         except (TierdError, OSError) as error:
             self._note(showing.replica, error)
             return

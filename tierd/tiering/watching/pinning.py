@@ -43,12 +43,22 @@ class Pin:
     """Offset and leader epoch of its last record."""
     file_bytes: int
     """Larger than the segment's size if the file is preallocated."""
+    records_end: int
+    """The offset after its last record. The view of a stable pin extends to the next segment."""
+    indexed_to: int
+    """The offset after the last one that Kafka's index files mention."""
     stable: bool = False
     """It was a part of the replica while that lay below the last stable offset."""
 
     def is_dead(self, epochs: Sequence[EpochStart]) -> bool:
         """Whether an election has dropped its last record."""
         return self.last is not None and is_dead(epochs, *self.last)
+
+    @property
+    def lost(self) -> Span | None:
+        """The offsets after its last record, if index files prove that they had records."""
+        is_truncated = self.stable and self.records_end < self.indexed_to <= self.view.next_base
+        return (self.records_end, self.view.next_base) if is_truncated else None
 
     def confirmed(self, next_base: int) -> "Pin":
         return replace(self, view=replace(self.view, next_base=next_base), stable=True)
@@ -65,7 +75,9 @@ def pins_in(folder: Path) -> dict[int, Pin]:
 
 def _pin_of(folder: Path, base: int, next_base: int | None = None) -> Pin:
     mark, extent = _mark(folder / names.log_file(base)), measure_segment(SegmentFiles(folder, base))
-    return Pin(describe_segment(extent, next_base), mark, get_last_record(extent), extent.file_bytes)
+    view = describe_segment(extent, next_base)
+    records_end = extent.next_offset if extent.damage is None else view.next_base
+    return Pin(view, mark, get_last_record(extent), extent.file_bytes, records_end, extent.indexed_to)
 
 
 def _mark(path: Path) -> tuple[int, int]:
@@ -169,7 +181,8 @@ class Pinning:
         for base, pin in self.pins.items():
             end = following.get(base, pin.view.next_base)
             if not pin.stable and base >= start and end <= stable_to and self._reaches(pin.view, end):
-                self.pins[base] = pin.confirmed(end)
+                is_next_missing = any(pin.records_end <= other < end for other in self.replica.vanished)
+                self.pins[base] = replace(pin.confirmed(end), indexed_to=end if is_next_missing else pin.indexed_to)
 
     def _reaches(self, segment: SegmentView, end: int) -> bool:
         """Whether no record lies between its last one and *end*: compaction has taken them, now or long ago.

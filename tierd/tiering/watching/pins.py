@@ -66,7 +66,8 @@ class _Pinned:
     def stock(self) -> Stock:
         closed = tuple(pin.view for _, pin in sorted(self.pins.items()))
         unsure = frozenset(base for base, pin in self.pins.items() if not pin.stable)
-        return Stock(self.folder, closed, unsure, joined_from(closed, self.bases[0]) if self.bases else 0)
+        lost = tuple(pin.lost for _, pin in sorted(self.pins.items()) if pin.lost is not None)
+        return Stock(self.folder, closed, unsure, joined_from(closed, self.bases[0]) if self.bases else 0, lost)
 
     @cached_property
     def unsure_end(self) -> int | None:

@@ -193,6 +193,7 @@ def _replica(path: str, folder: int) -> Replica | None:
         superseded=frozenset(
             _plain_name(file) for file, keep in files.repairs if not keep and _is_replaced(file, files)
         ),
+        vanished=files.vanished,
         identity=identity,
         has_topic_id=topic_id is not None,
     )

@@ -3,10 +3,11 @@
 import asyncio
 import logging
 import shutil
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from tierd.base.errors import CorruptFile
+from tierd.base.spans import Span
 from tierd.remote.errors import NotFound
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.lifecycle import CopyState
@@ -33,10 +34,11 @@ class Showing:
     """Its good part is still to be copied anew."""
     _part: SegmentView | None = None
     _made_of: object = None
+    _losses: set[Span] = field(default_factory=set)
     _one: asyncio.Lock = field(default_factory=asyncio.Lock)
 
-    async def view(self, ends: Ends, kafka_start: int) -> PartitionView | None:
-        """None: it is as it was. *kafka_start*: the replica's first offset. Raises TierdError, OSError."""
+    async def view(self, ends: Ends, kafka_start: int, *, compacted: bool) -> PartitionView | None:
+        """Return None if nothing changed. *kafka_start* is the replica's first offset. Raises TierdError, OSError."""
         async with self._one:
             state, replica = self.state, self.replica
             row, stock = (
@@ -58,7 +60,18 @@ class Showing:
                 self._pass_hole(end, held_from)
             self._made_of = (row, stock, ends, kafka_start)
             settings = state.options.topics.resolve(replica.name.topic, adopted=True)
-            return view_of(replica.name, replica.id, shown, ends, settings, log_start)
+            view = view_of(replica.name, replica.id, shown, ends, settings, log_start)
+            # The cleaner replaces a log and its indexes one by one, so a mismatch proves nothing in a compacted topic.
+            return view if compacted else self._add_losses(view, stock, end)
+
+    def _add_losses(self, view: PartitionView, stock: Stock, copied_to: int) -> PartitionView:
+        """The head records them, so that `verify` reports a failure."""
+        missing = tuple(span for span in stock.lost if span[1] > copied_to)
+        for start, stop in set(missing) - self._losses:
+            fields = {"partition": str(view.name), "start": start, "stop": stop}
+            log.error("records are missing from Kafka's log although its indexes mention them", extra=fields)
+        self._losses.update(missing)
+        return replace(view, lost=tuple(sorted(self._losses)))
 
     def _pass_hole(self, start: int, stop: int) -> None:
         """The head shows it at once: to those who can fill it, and to people."""

@@ -15,6 +15,7 @@ from tierd.base.clock import Clock
 from tierd.base.disk import Disk
 from tierd.base.errors import StartRefused, TierdError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
+from tierd.base.logs import Doubling
 from tierd.config.state_files import CUTS
 from tierd.remote.failures import Operation, summarize
 from tierd.remote.nodes import NodeReport, put_node
@@ -114,6 +115,7 @@ class WatchTierer(Tierer):
         self._tailed: tuple[PartitionId, ...] = ()
         self._some_tailed = asyncio.Event()
         self._pace = Pace()
+        self._failing = Doubling()
 
     async def enter(self) -> None:
         """Begin to write to the bucket. Nothing is copied before.
@@ -191,10 +193,12 @@ class WatchTierer(Tierer):
         try:
             await state.blocking(lambda: put_node(state.bucket.store, state.bucket.keys, report))
         except TierdError as error:
-            log.warning("cannot write the node report: %s", error)
+            if (times := self._failing.failed(Operation.NODE_REPORT)) is not None:
+                log.warning("cannot write the node report: %s", error, extra={"times": times})
             state.failures.failed(Operation.NODE_REPORT, error)
             self._reported = now_ms, None  # retry after the shorter interval
         else:
+            self._failing.well(Operation.NODE_REPORT)
             state.failures.succeeded(Operation.NODE_REPORT)
 
     def notes(self) -> list[str]:

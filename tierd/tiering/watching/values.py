@@ -33,6 +33,8 @@ class Replica:
     """Files whose current content is still under their `.swap` name, because compaction has not finished."""
     superseded: frozenset[str] = frozenset()
     """Files that still exist but belong to a segment that a `.swap` file replaces."""
+    vanished: tuple[int, ...] = ()
+    """Base offsets of segments that have index files but no `.log`."""
     identity: DirectoryIdentity | None = None
     has_topic_id: bool = True
     """Whether the directory has `partition.metadata`."""
@@ -82,6 +84,8 @@ class Stock:
     """Bases of those that are not known to lie below the last stable offset: a replica may still cut them off."""
     joined_from: int = 0
     """From this offset on they lead without a hole to Kafka's log. What is unsure below it stays so."""
+    lost: tuple[Span, ...] = ()
+    """Offsets within these segments whose records are missing although Kafka's index files mention them."""
 
     @cached_property
     def stable(self) -> "Stock":

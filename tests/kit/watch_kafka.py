@@ -18,12 +18,12 @@ _STEP_MS = 60_000
 class TopicWriter:
     """Creates a topic and writes to it. Kafka rolls by record time, so `roll` closes segments without waiting."""
 
-    def __init__(self, address, topic, partitions=1, config=None):
+    def __init__(self, address, topic, partitions=1, config=None, replicas=1):
         self.address, self.topic = address, topic
         self._timestamp_ms = 0
         self._count = 0
         admin = AdminClient({"bootstrap.servers": address, "log_level": 0})
-        new = NewTopic(topic, partitions, 1, config={"segment.ms": str(_SEGMENT_MS), **(config or {})})
+        new = NewTopic(topic, partitions, replicas, config={"segment.ms": str(_SEGMENT_MS), **(config or {})})
 
         def create():
             error = admin.create_topics([new])[topic].exception(WAIT_S)

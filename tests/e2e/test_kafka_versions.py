@@ -1,0 +1,119 @@
+"""Log directories of real Kafka brokers are archived to MinIO by watch mode, import and adoption, and read back."""
+
+import shutil
+from contextlib import closing
+from dataclasses import dataclass
+from pathlib import Path
+
+import confluent_kafka
+import pytest
+
+from kit import kafka, traffic, trial
+from kit.bucket import Remotely
+from kit.daemon import running
+from kit.tiers import until
+from kit.watch_kafka import WAIT_S, TopicWriter, read_to_end, running_watcher, without_active
+
+pytestmark = [pytest.mark.e2e, pytest.mark.kafka, pytest.mark.s3, pytest.mark.timeout(900)]
+
+TOPIC, GROUP = "orders", "billing"
+PARTITIONS, USED_PARTITIONS = 3, (0, 1)
+CODECS = ("none", "gzip", "snappy", "lz4", "zstd")
+ISOLATION_LEVELS = ("read_uncommitted", "read_committed")
+COMMITTED_OFFSET = 42
+
+
+@dataclass
+class Source:
+    """A stopped broker's data, and what it served before it stopped."""
+
+    version: str
+    data: Path
+    records: dict[str, list]
+    """By isolation level."""
+    watched: Remotely
+    """What watch mode archived while the broker ran."""
+    served_by_watcher: dict[str, list]
+
+
+def read_all(address):
+    return {level: read_to_end(address, TOPIC, PARTITIONS, level) for level in ISOLATION_LEVELS}
+
+
+def write_workload(address):
+    writer = TopicWriter(address, TOPIC, PARTITIONS)
+    for codec in CODECS:
+        writer.write(codec, USED_PARTITIONS, producer=writer.create_producer(compression_type=codec, linger_ms=50))
+    producer = writer.create_producer(transactional_id="payments", compression_type="lz4")
+    producer.init_transactions(WAIT_S)
+    for label in ("committed", "aborted", "committed"):
+        producer.begin_transaction()
+        writer.write(label, USED_PARTITIONS, producer=producer)
+        (producer.abort_transaction if label == "aborted" else producer.commit_transaction)(WAIT_S)
+    producer.begin_transaction()  # its first write waits until the previous transaction's markers are written
+    writer.write("active", USED_PARTITIONS, count=1, producer=producer)
+    producer.commit_transaction(WAIT_S)
+    with closing(confluent_kafka.Consumer({"bootstrap.servers": address, "group.id": GROUP})) as consumer:
+        assert traffic.committed_confluent(address, TOPIC, GROUP) < 0  # waits for the coordinator
+        consumer.commit(offsets=[confluent_kafka.TopicPartition(TOPIC, 0, COMMITTED_OFFSET)], asynchronous=False)
+
+
+@pytest.fixture(scope="module", params=[*kafka.ZOOKEEPER_VERSIONS, "4.3"])
+def source(request, tmp_path_factory, minio_bucket):
+    version, home = request.param, tmp_path_factory.mktemp("kafka")
+    watched = minio_bucket.below(f"versions-{version}-watch")
+    started = kafka.running(home) if version == "4.3" else kafka.running_with_zookeeper(home, version)
+    with started as broker:
+        write_workload(broker.address)
+
+        def read_completed():
+            records = read_all(broker.address)
+            return records if [len(records[level]) for level in ISOLATION_LEVELS] == [322, 282] else None
+
+        records = until("the last transaction is complete", read_completed, timeout_s=WAIT_S)
+        with running_watcher(broker, home / "watch", watched) as watcher:
+            watcher.verb("copy", "--wait")
+            assert watcher.status()["failures"] == []
+            served = read_all(watcher.address)
+    assert (broker.data / f"{TOPIC}-0" / "partition.metadata").exists() == (version != "2.8.2")
+    return Source(version, broker.data, records, watched, served)
+
+
+def read_log(directory, partition, *, closed_only=False):
+    segments = sorted((directory / f"{TOPIC}-{partition}").glob("*.log"))
+    return b"".join(path.read_bytes() for path in (segments[:-1] if closed_only else segments))
+
+
+def assert_archive_is_complete(source, remotely, home, *, closed_only=False):
+    trial.verify(remotely)
+    with trial.archive(home, remotely) as archive:
+        served = read_all(archive.address)
+    for level, records in source.records.items():
+        assert served[level] == (without_active(records) if closed_only else records), level
+    trial.verb(remotely, "restore", "--to", str(home / "restored"))
+    for partition in range(PARTITIONS):
+        assert (home / "restored" / f"{TOPIC}-{partition}").is_dir()
+        assert read_log(home / "restored", partition) == read_log(source.data, partition, closed_only=closed_only)
+
+
+def test_watch(source, tmp_path):
+    assert source.served_by_watcher == source.records
+    assert_archive_is_complete(source, source.watched, tmp_path, closed_only=True)
+
+
+def test_import(source, tmp_path, minio_bucket):
+    remotely = minio_bucket.below(f"versions-{source.version}-import")
+    trial.verb(remotely, "import", "--from", str(source.data), "--state", str(tmp_path / "import"), "--active")
+    assert_archive_is_complete(source, remotely, tmp_path)
+
+
+def test_adopt(source, tmp_path, minio_bucket):
+    remotely = minio_bucket.below(f"versions-{source.version}-adopt")
+    data = shutil.copytree(source.data, tmp_path / "data")
+    if source.version == "2.8.2":
+        trial.verb(remotely, "assign-ids", "--data", str(data))
+    with running(data, remotely.url, *remotely.sets, env=remotely.env) as daemon:
+        assert traffic.committed_confluent(daemon.address, TOPIC, GROUP) == COMMITTED_OFFSET
+        daemon.verb("copy", "--wait", "--roll")
+        assert daemon.stop() == 0
+    assert_archive_is_complete(source, remotely, tmp_path)

@@ -1,0 +1,205 @@
+"""Watch mode next to a real ZooKeeper-mode broker whose cluster has no topic ids at all."""
+
+import json
+from contextlib import ExitStack, contextmanager
+
+import pytest
+from confluent_kafka import TopicPartition
+from confluent_kafka.admin import AdminClient
+
+from kit import kafka, trial
+from kit.bucket import in_folder
+from kit.tiers import delete, http, until
+from kit.watch_kafka import WAIT_S, TopicWriter, read_to_end, running_watcher, without_active
+from tierd.remote.archive_id import read_archive
+from tierd.remote.topic_ids import read_topic_ids
+from tierd.storage.metadata import parse_meta_properties
+
+pytestmark = [pytest.mark.e2e, pytest.mark.kafka, pytest.mark.timeout(900)]
+
+OLD, NEW = kafka.ZOOKEEPER_VERSIONS
+FAST_RETENTION = {"log.retention.check.interval.ms": "200", "log.segment.delete.delay.ms": "200"}
+WITHOUT_IDS = {"inter.broker.protocol.version": "2.7", "auto.create.topics.enable": "false"}
+
+
+@pytest.fixture
+def broker(tmp_path):
+    with kafka.running_with_zookeeper(tmp_path / "kafka", OLD, WITHOUT_IDS | FAST_RETENTION) as broker:
+        yield broker
+        broker.kill()
+
+
+@pytest.fixture
+def remotely(tmp_path):
+    (tmp_path / "bucket").mkdir()
+    return in_folder(tmp_path / "bucket")
+
+
+def fill(writer, label, partitions=(0, 1)):
+    """Write closed segments, and return all records of the topic."""
+    writer.write(label, partitions)
+    writer.write(label, partitions)
+    writer.roll(partitions)
+    return read_to_end(writer.address, writer.topic, 2)
+
+
+def recreate(broker, label):
+    delete(broker, "t")
+    writer = TopicWriter(broker.address, "t", 2)
+    return writer, fill(writer, label)
+
+
+def list_ids(remotely, topic="t"):
+    file, _ = read_topic_ids(remotely.bucket.store, remotely.bucket.keys, topic)
+    return [history.topic_id for history in file.histories]
+
+
+@contextmanager
+def unmounted(remotely):
+    hidden = remotely.folder.rename(remotely.folder.with_name("hidden"))
+    try:
+        yield
+    finally:
+        hidden.rename(remotely.folder)
+
+
+def test_history_of_a_topic_name(broker, remotely, tmp_path):
+    writer = TopicWriter(broker.address, "t", 2)
+    fill(writer, "imported")
+    broker.stop()
+    trial.verb(remotely, "import", "--from", str(broker.data), "--state", str(tmp_path / "import"))
+    broker.start()
+    (imported_id,) = list_ids(remotely)
+
+    with running_watcher(broker, tmp_path / "watch", remotely) as watcher:
+        first = fill(writer, "watched")
+        watcher.verb("copy", "--wait")
+        assert list_ids(remotely) == [imported_id]
+        assert read_to_end(watcher.address, "t", 2) == first
+
+        _, second = recreate(broker, "recreated while running")
+        watcher.verb("copy", "--wait")
+        assert f"does not continue topic id {imported_id}" in watcher.verb("status").stdout
+        assert read_to_end(watcher.address, "t", 2) == second
+
+        assert watcher.stop() == 0
+        writer, _ = recreate(broker, "recreated while stopped")
+        watcher.start().verb("copy", "--wait")
+        ids = list_ids(remotely)
+        assert len(ids) == 3
+
+        broker.stop()
+        broker.version, broker.settings = NEW, {}
+        broker.configure()
+        broker.start()
+        third = fill(writer, "upgraded")
+        assert (broker.data / "t-0" / "partition.metadata").exists()
+        until("it is archived", lambda: watcher.verb("copy", "--wait", expect=None).returncode == 0, timeout_s=WAIT_S)
+        assert list_ids(remotely) == ids
+        assert read_to_end(watcher.address, "t", 2) == third
+
+    trial.verify(remotely)
+    assert {path.name for path in remotely.folder.glob("t-*")} == {f"t-{topic_id}" for topic_id in ids}
+    with trial.archive(tmp_path, remotely) as archive:
+        for name, records in zip((f"t.{ids[0]}", f"t.{ids[1]}", "t"), (first, second, third), strict=True):
+            assert read_to_end(archive.address, name, 2) == without_last_offset(records), name
+
+
+def test_unarchived_partitions_are_reported_until_they_are_archived(broker, remotely, tmp_path):
+    def list_failures():
+        return {(row["topic"], row["operation"]): row["error"] for row in watcher.status()["failures"]}
+
+    with running_watcher(broker, tmp_path / "watch", remotely) as watcher:
+        watcher.verb("copy", "--wait")
+        with unmounted(remotely):
+            writer = TopicWriter(broker.address, "t", 2)
+            records = fill(writer, "only pinned", partitions=(0,))
+            until("the topic is reported", lambda: ("t", "archive") in list_failures(), timeout_s=WAIT_S)
+            assert "cannot resolve the topic id" in list_failures()["t", "archive"]
+            until("the node report is reported", lambda: (None, "node_report") in list_failures(), timeout_s=WAIT_S)
+            assert watcher.verb("copy", "--wait", "--timeout", "2", expect=None).returncode != 0
+            delete_records(broker, "t", records[-1][1])
+            until(
+                "Kafka deletes the segments", lambda: len(list(broker.data.glob("t-0/*.log*"))) == 1, timeout_s=WAIT_S
+            )
+        watcher.verb("copy", "--wait")
+        until("nothing is reported", lambda: not list_failures(), timeout_s=WAIT_S)
+
+        old = TopicWriter(broker.address, "old", 2, {"message.format.version": "0.10.2"})
+        old_records = fill(old, "format v1")
+        result = json.loads(watcher.verb("copy", "--wait", "--json", expect=3).stdout)
+        assert {(row["topic"], row["partition"]) for row in result["failures"]} == {("old", 0), ("old", 1)}
+        assert "tierd import" in list_failures()["old", "archive"]
+        assert "tierd import" in watcher.verb("why", "old-1").stdout
+        until("health is degraded", lambda: "tierd import" in http(watcher, "/health"), timeout_s=WAIT_S)
+        assert 'tierd_archiving_failures{operation="archive"} 2' in http(watcher, "/metrics")
+        until("it is served", lambda: read_to_end(watcher.address, "old", 2) == old_records, timeout_s=WAIT_S)
+
+    with trial.archive(tmp_path, remotely) as archive:
+        assert read_to_end(archive.address, "t", 2) == without_active(records)
+
+
+@pytest.mark.full
+def test_two_brokers_agree_on_ids(broker, remotely, tmp_path):
+    """One topic has a different partition on each broker. The other is replicated and changes its leader."""
+    other = kafka.ZooKeeperKafka(tmp_path / "other", broker.settings, version=OLD, zookeeper=broker.zookeeper)
+    with ExitStack() as stack:
+        stack.callback(other.kill)
+        other.start()
+        watchers = [stack.enter_context(running_watcher(one, one.home / "watch", remotely)) for one in (broker, other)]
+
+        def copy_all(watchers):
+            for watcher in watchers:
+                watcher.verb("copy", "--wait")
+
+        first = fill(TopicWriter(broker.address, "t", 2), "first")
+        copy_all(watchers)
+        _, second = recreate(broker, "second")
+        replicated = TopicWriter(broker.address, "replicated", 2, replicas=2)
+        fill(replicated, "before the election")
+        copy_all(watchers)
+        TopicWriter(broker.address, "empty", 2)
+        copy_all(watchers)
+        for watcher in watchers:  # each has a replica of only one partition
+            assert read_to_end(watcher.address, "empty", 2) == []
+        other.stop()
+        records = fill(replicated, "after the election")
+        copy_all(watchers[:1])
+
+    ids = list_ids(remotely)
+    assert (len(ids), len(list_ids(remotely, "replicated"))) == (2, 1)
+    trial.verify(remotely)
+    with trial.archive(tmp_path, remotely) as archive:
+        for name, written in {f"t.{ids[0]}": first, "t": second, "replicated": records}.items():
+            assert read_to_end(archive.address, name, 2) == without_last_offset(written), name
+
+
+@pytest.mark.full
+def test_unusable_directories_are_reported(remotely, tmp_path):
+    directories = [tmp_path / "kafka" / "data", tmp_path / "unwatched"]
+    with kafka.running_with_zookeeper(tmp_path / "kafka", NEW, {"log.dirs": ",".join(map(str, directories))}) as broker:
+        fill(TopicWriter(broker.address, "t", 2), "records")
+        (watched,), (unwatched,) = (list(directory.glob("t-*")) for directory in directories)
+        meta = parse_meta_properties((directories[0] / "meta.properties").read_bytes())
+        (directories[0] / "meta.properties").write_text(f"version=0\r\nbroker.id={meta.node_id}\r\n")  # as before 2.4
+        with running_watcher(broker, tmp_path / "watch", remotely, f"watch.log.dirs={directories[0]}") as watcher:
+
+            def copy():
+                failures = json.loads(watcher.verb("copy", "--wait", "--json", expect=3).stdout)["failures"]
+                return {failure["where"]: failure["error"] for failure in failures}
+
+            assert "check watch.log.dirs" in copy()[unwatched.name]
+            assert read_archive(remotely.bucket.store, remotely.bucket.keys).kafka_cluster == meta.cluster_id
+            (watched / "partition.metadata").write_text("version: 7")
+            (watched / "changed").touch()
+            assert f"cannot read {watched}" in copy()[watched.name]
+
+
+def without_last_offset(records):
+    return [record for record in records if record[1] < records[-1][1]]
+
+
+def delete_records(broker, topic, offset):
+    admin = AdminClient({"bootstrap.servers": broker.address})
+    for future in admin.delete_records([TopicPartition(topic, 0, offset)]).values():
+        future.result(WAIT_S)

@@ -1,0 +1,76 @@
+"""A real MinIO that refuses tierd's requests: a wrong secret, and a bucket at its quota."""
+
+import json
+import urllib.request
+
+import pytest
+from botocore.auth import S3SigV4Auth
+from botocore.awsrequest import AWSRequest
+from botocore.credentials import Credentials
+
+from kit import tiers
+from kit.bucket import in_s3
+from kit.cli import tierd
+from kit.daemon import running
+from kit.weed import ACCESS_KEY, SECRET_KEY
+
+pytestmark = [pytest.mark.e2e, pytest.mark.s3, pytest.mark.full]
+
+HTTP = ("--set", "http.address=127.0.0.1:0")
+MIB = 1 << 20
+SCANNER_S = 300
+"""MinIO enforces a quota from the usage that its scanner has last measured."""
+
+
+def set_quota(server, bucket, size_bytes):
+    url = f"{server.endpoint}/minio/admin/v3/set-bucket-quota?bucket={bucket}"
+    body = json.dumps({"quota": size_bytes, "size": size_bytes, "quotatype": "hard"}).encode()
+    request = AWSRequest("PUT", url, data=body)
+    S3SigV4Auth(Credentials(ACCESS_KEY, SECRET_KEY), "s3", "us-east-1").add_auth(request)
+    urllib.request.urlopen(urllib.request.Request(url, body, dict(request.headers), method="PUT"), timeout=30).close()
+
+
+def assert_shown(capsys, daemon, text):
+    for command in (("status",), ("why", "orders-0"), ("copy", "--wait")):
+        ended = tierd(capsys, *command, *daemon.place)
+        assert text in ended.out + ended.err
+    health = json.loads(tiers.http(daemon, "/health"))
+    assert (health["status"], health["claim"]) == ("degraded", "pending")
+    assert any(text in reason for reason in health["reasons"])
+
+
+def test_wrong_secret_is_shown(tmp_path, capsys, minio_bucket):
+    bucket = minio_bucket.below("wrong-secret")
+    env = bucket.env | {"AWS_SECRET_ACCESS_KEY": "wrong"}
+    with running(tmp_path / "data", bucket.url, *bucket.sets, *HTTP, env=env) as daemon:
+        tiers.create(daemon, "orders")
+        assert_shown(capsys, daemon, "SignatureDoesNotMatch")
+
+
+@pytest.mark.timeout(2 * SCANNER_S)
+def test_retention_frees_a_bucket_at_its_quota(tmp_path, capsys, minio_server):
+    bucket = in_s3(minio_server, "quota")
+    sets = ("--set", "log.retention.check.interval.ms=1s", "--set", "segment.bytes=1MiB")
+    with running(tmp_path / "data", bucket.url, *bucket.sets, *HTTP, *sets, env=bucket.env) as daemon:
+        tiers.fill(daemon, "orders", 6)
+        tiers.copy(daemon, roll=True)
+        set_quota(minio_server, "quota", 4 * MIB)
+
+        def is_full():
+            tiers.alter(daemon, "orders", segment_ms=str(next(segment_ms)))
+            return tierd(capsys, "copy", "--wait", *daemon.place).code == 5
+
+        segment_ms = iter(range(10**9, 10**10))
+        tiers.until("the quota is enforced", is_full, timeout_s=SCANNER_S)
+        daemon.stop()
+        daemon.start()
+        assert_shown(capsys, daemon, "XMinioAdminBucketQuotaExceeded")
+        assert_shown(capsys, daemon, "to free space")
+
+        tiers.alter(daemon, "orders", retention_bytes=str(2 * MIB), tierd_delete_delay_ms="0")
+        tiers.until("retention has freed space", lambda: len(bucket.named("orders-*.log")) <= 3)
+        set_quota(minio_server, "quota", 100 * MIB)  # the scanner can take 16 minutes to notice deletes
+        tiers.until("the claim is held", lambda: daemon.status()["claim"] == "held")
+        tiers.copy(daemon)
+        assert daemon.status()["failures"] == []
+        daemon.verb("verify", "--deep")

@@ -19,6 +19,15 @@ ROWS = [
 ]
 
 
+def test_list_does_not_call_a_key_unneeded_while_counts_are_incomplete(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    row = {"id": "old", "active": False, "file": "/k/old.pem", "segments": 0, "bytes": 0, "complete": False}
+    with answering(tmp_path / "state", {"exit": 0, "result": [row]}):
+        ended = tierd(capsys, "keys", "list", "--state", tmp_path / "state")
+    assert ended.out.split()[:2] == ["old", "unknown"]
+
+
 def test_keys_and_their_uses_are_listed(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     with answering(tmp_path / "s", {"result": ROWS, "exit": 0}) as asked:
         ended = tierd(capsys, "keys", "list", "--state", tmp_path / "s")

@@ -238,7 +238,7 @@ def test_a_rotten_segment_is_never_committed(tmp_path: Path, part_bytes: int) ->
         lambda: flip(path, 16),
         lambda: flip(path, 7),
         lambda: path.write_bytes(good[:-1]),
-        lambda: path.write_bytes(good + bytes(10)),
+        lambda: path.write_bytes(good + bytes(9) + b"\x01"),
         lambda: path.write_bytes(good[:-1] + b"\xff"),
     ]
     for damage in damages:

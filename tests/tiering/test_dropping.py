@@ -23,7 +23,7 @@ from tierd.tiering.reader import RemoteReader
 from tierd.tiering.status import sentences
 from tierd.tiering.verb_answers import reasons
 from tierd.tiering.verify.verdicts import Verdict
-from tiering.test_gaps import verified
+from tiering.test_gaps import not_ok
 
 A, B = PartitionId(Uuid(b"a" * 16), 0), PartitionId(Uuid(b"b" * 16), 0)
 
@@ -193,7 +193,7 @@ def test_a_gap_with_its_cause_and_everybody_goes_on_behind_it(tmp_path: Path) ->
         await bench.copy()
         await bench.tierer.publish_head(view.id)
         assert gaps_in_the_bucket(bench, view) == [(second.base, second.next_base, WHO)]
-        assert verified(bench).verdict is Verdict.OK
+        assert not_ok(bench) == [(Verdict.WARNING, second.base, second.next_base)]
         bases = [one.remote.base for one in bench.catalog.segments(view.id, CopyState.COPY_FINISHED)]
         assert bases == [one.base for one in view.closed if one != second]
         reader = RemoteReader(bench.store, bench.catalog, tmp_path / "cache", bench.clock, passes=bench.catalog.passes)
@@ -264,7 +264,7 @@ def test_a_power_cut_loses_no_more_and_leaves_no_hole_that_nobody_knows(tmp_path
             await again.copy()
             await again.tierer.publish_head(view.id)
             assert gaps_in_the_bucket(again, view) == ([(second.base, second.next_base, WHO)] if noted else [])
-            assert verified(again).verdict is Verdict.OK
+            assert not_ok(again) == ([(Verdict.WARNING, second.base, second.next_base)] if noted else [])
             there = [one.remote.base for one in again.catalog.segments(view.id, CopyState.COPY_FINISHED)]
             assert there == [one.base for one in view.closed if one != second or not noted]
         finally:
@@ -286,7 +286,7 @@ def test_a_copy_that_the_bucket_has_after_all_is_no_gap(tmp_path: Path) -> None:
         await bench.tierer.publish_head(view.id)
         assert gaps_in_the_bucket(bench, view) == []
         assert bench.catalog.covering(view.id, second.base) is not None
-        assert verified(bench).verdict is Verdict.OK
+        assert not_ok(bench) == []
 
     in_an_outage(tmp_path, work, unanswered)
 

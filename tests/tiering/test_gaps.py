@@ -89,6 +89,10 @@ def verified(bench: Bench) -> Report:
     ).run()
 
 
+def not_ok(bench: Bench) -> list[tuple[Verdict, int, int]]:
+    return [found for found in told(verified(bench)) if found[0] is not Verdict.OK]
+
+
 def test_an_accepted_gap_is_kept_with_who_and_why_and_holds_nothing_up(tmp_path: Path) -> None:
     async def work(bench: Bench, view: PartitionView, lost: RemoteSegment) -> None:
         gaps, name = bench.tierer.gaps, view.name
@@ -111,13 +115,13 @@ def test_an_accepted_gap_is_kept_with_who_and_why_and_holds_nothing_up(tmp_path:
         assert bench.catalog.covering(view.id, lost.base) is None
         assert bench.store.head(lost.indexes_key).size, "what is left of it is nobody's to delete"
         warned = [(Verdict.WARNING, lost.base, lost.next_base)]
-        assert [one for one in told(verified(bench)) if one[0] is not Verdict.OK] == warned
+        assert not_ok(bench) == warned
         await bench.tierer.publish_head(view.id)
         stored = read_head(bench.store, KEYS, name.topic, view.id.topic_id, name.partition)
         assert stored is not None
         assert not stored.head.names(lost.segment_id)
         assert [(gap.start, gap.stop, gap.who) for gap in stored.head.gaps] == [(lost.base, lost.next_base, "ada@h")]
-        assert [one for one in told(verified(bench)) if one[0] is not Verdict.OK] == warned, "also without a head entry"
+        assert not_ok(bench) == warned, "also without a head entry"
 
     with_lost(tmp_path, work)
 

@@ -16,7 +16,7 @@ from tierd.tiering.segments import RemoteSegment
 from tierd.tiering.verify.run import NothingThere
 from tierd.tiering.verify.spending import Budget, CountedStore
 from tierd.tiering.verify.standing import keep, load
-from tierd.tiering.verify.verdicts import Verdict
+from tierd.tiering.verify.verdicts import Verdict, in_sample
 
 
 def test_a_budget_ends_a_run_and_the_next_ones_finish_it(tmp_path: Path) -> None:
@@ -55,8 +55,13 @@ def test_the_smallest_budget_still_gets_further(tmp_path: Path) -> None:
 
 def test_samples_take_turns(tmp_path: Path) -> None:
     def work(bench: Bench, look: Looked, rows: list[RemoteSegment]) -> None:
+        read = set()
+        bench.store.before = lambda operation, key: read.add(key) if key.endswith(".log") else None
         looked = [look(replace(DEEP, percent=25.0)).standing.reports[0].looked_into for _ in range(4)]
-        assert sum(looked) == len(rows)
+        assert read == {row.log_key for row in rows}
+        sampled = [sum(in_sample(row.segment_id, 25.0, turn) for row in rows) for turn in range(4)]
+        assert sum(sampled) == len(rows)
+        assert looked == [max(count, 1) for count in sampled]
         assert look.kept is not None
         assert look.kept.turn == 3
 

@@ -131,6 +131,18 @@ def test_source_indexes_prove_a_truncation(tmp_path, capsys, offset_index, topic
     drive(tmp_path, work)
 
 
+def test_source_indexes_prove_that_an_empty_segment_had_records(tmp_path):
+    async def work(bench):
+        directory = write_without(tmp_path, range(10, 20))
+        write_indexes_of_truncated_segment(directory, offset_index=False)
+        view = await archive(bench, directory)
+        await bench.tierer.retention.evict_now(view.id)
+        await bench.tierer.publish_head(view.id)
+        assert problems(bench, DEEP) == problems(bench, FRESH) == [(FAILURE, 10, 20)]
+
+    drive(tmp_path, work)
+
+
 def test_loss_known_to_the_broker_fails_until_it_is_accepted(tmp_path, capsys):
     async def work(bench):
         await archive(bench, write_without(tmp_path, range(14, 20)), lost=((14, 20),))

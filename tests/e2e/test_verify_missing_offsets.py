@@ -1,0 +1,45 @@
+"""A daemon records enough in the bucket for `verify` to tell lost records from compacted ones."""
+
+import json
+
+import pytest
+
+from broker.client import Client
+from kit import tiers
+from kit.daemon import running
+from kit.logs import batch
+
+pytestmark = pytest.mark.e2e
+
+
+def verdicts(daemon, *options):
+    report = json.loads(daemon.verb("verify", "--json", *options, expect=None).stdout)
+    return {
+        partition["topic"]: [(one["verdict"], one["start"], one["stop"]) for one in partition["ranges"]]
+        for partition in report["partitions"]
+    }
+
+
+def test_deleted_segment_fails_and_formerly_compacted_topic_does_not(tmp_path):
+    with running(tmp_path / "data", f"file:{tmp_path / 'bucket'}", "--set", "log.cleaner.backoff.ms=100") as daemon:
+        host, _, port = daemon.address.rpartition(":")
+        size = {"segment_bytes": str(1 << 20), "remote_log_copy_disable": "true"}
+        with Client((host, int(port))) as client:
+            assert client.create("plain", **size).error_code == 0
+            assert client.create("compacted", cleanup_policy="compact", **size).error_code == 0
+            for topic in ("plain", "compacted") * 4:  # one segment for each batch of two records with the same key
+                assert client.produce(topic, bytes(batch(2, size=300_000))).error_code == 0
+        tiers.until("the topic is compacted", lambda: ": cleaned " in daemon.log.read_text())
+        tiers.alter(daemon, "compacted", cleanup_policy="delete")
+        assert daemon.stop() == 0
+        for path in (daemon.data / "plain-0").glob(f"{2:020}.*"):
+            path.unlink()
+        daemon.start()
+        for topic in ("plain", "compacted"):
+            tiers.alter(daemon, topic, remote_log_copy_disable="false")
+        tiers.copy(daemon, roll=True)
+        metadata, deep = verdicts(daemon), verdicts(daemon, "--deep")
+        assert metadata["plain"] == [("FAILURE", 0, 4), ("OK", 4, 8)]
+        assert deep["plain"] == [("OK", 0, 2), ("FAILURE", 2, 4), ("OK", 4, 8)]
+        for found in (metadata, deep):
+            assert {verdict for verdict, _, _ in found["compacted"]} == {"OK", "WARNING"}

@@ -22,6 +22,7 @@ from tierd.config.s3_rules import is_cleartext
 from tierd.remote.s3_asked import Asked
 from tierd.remote.s3_checksums import replace_checksum_with_md5
 from tierd.remote.s3_connections import use_ours
+from tierd.remote.s3_responses import reject_html_page
 
 if TYPE_CHECKING:
     from mypy_boto3_s3 import S3Client
@@ -130,6 +131,7 @@ def make_client(options: S3Options) -> "S3Client":
     client.meta.events.register("before-parameter-build.s3.GetObject", _take_checksum_mode)
     client.meta.events.register("before-call.s3.GetObject", _ask_for_checksum)
     client.meta.events.register("before-sign.s3.DeleteObjects", replace_checksum_with_md5)
+    client.meta.events.register("after-call.s3", reject_html_page)
     client.meta.events.register("provide-client-params.s3", asked)
     return client
 

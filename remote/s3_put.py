@@ -37,17 +37,18 @@ def put(store: "S3Store", request: PutRequest, features: S3Features, *, allow_un
     """See `ObjectStore.put`.
 
     A condition that the server does not enforce is checked by a read before the write, which is not atomic.
-    Raises ConditionalWritesRejected if the server rejects the condition, unless *allow_unconditional*.
+    Raises ConditionalWritesRejected if the server rejects conditions, unless *allow_unconditional*.
     """
-    used = {"If-None-Match": features.if_none_match} if request.if_none_match else {}
+    used = [features.if_none_match] if request.if_none_match else []
     if request.if_match is not None:
-        used["If-Match"] = features.if_match
-    rejected = [header for header, support in used.items() if support is Support.REJECTED]
-    if rejected and not allow_unconditional:
+        used.append(features.if_match)
+    headers = {"If-None-Match": features.if_none_match, "If-Match": features.if_match}
+    rejected = [header for header, support in headers.items() if support is Support.REJECTED]
+    if used and rejected and not allow_unconditional:  # either header, so that it is the claim that fails
         raise ConditionalWritesRejected(store.bucket, " and ".join(rejected))
     if request.if_match == "" and features.if_match is Support.ENFORCED:
         raise PreconditionFailed(request.key, "the object's ETag is unknown; read the object again")
-    if any(support is not Support.ENFORCED for support in used.values()):
+    if any(support is not Support.ENFORCED for support in used):
         current, _ = _read_current(store, request.key)
         if not request.condition_holds(current):
             raise PreconditionFailed(request.key, "the condition does not hold")

@@ -38,6 +38,14 @@ def check_response(key: str, operation: str, response: Mapping[str, Any]) -> Non
     raise RemoteUnavailable(f"{key}: the response to {operation} has no {missing}; check the endpoint and any proxy")
 
 
+def reject_html_page(http_response: Any, model: Any, **_: object) -> None:
+    """botocore `after-call` handler, for writes whose successful response has no required field."""
+    if http_response.status_code >= 300 or model.has_streaming_output:
+        return
+    if (http_response.content or b"")[:100].lstrip().lower().startswith((b"<html", b"<!doctype html")):
+        raise RemoteUnavailable(f"the response to {model.name} is an HTML page; check the endpoint and any proxy")
+
+
 def _missing_fields(operation: str, response: Mapping[str, Any]) -> Iterator[str]:
     yield from (name for name in _REQUIRED.get(operation, ()) if name not in response)
     if operation == "get_object" and response.keys().isdisjoint(("ETag", "LastModified")):

@@ -11,7 +11,7 @@ from tierd.base.ids import Uuid
 from tierd.remote import archive_id, heads, topics
 from tierd.remote.archive_id import Archive
 from tierd.remote.documents import NewerFormat
-from tierd.remote.errors import ClaimLost, WrongBucket
+from tierd.remote.errors import ClaimLost, PreconditionFailed, RemoteUnavailable, WrongBucket
 from tierd.remote.heads import HEAD, Gap, Head, StoredHead
 from tierd.remote.keys import Keys
 from tierd.remote.manifest import EpochStart
@@ -97,6 +97,18 @@ def test_an_unchanged_head_is_not_written(store: MemoryStore) -> None:
     store.before = lambda operation, key: writes.append(operation)
     assert update(store, lambda old: old or head(), known=stored) == stored
     assert writes == []
+
+
+def test_refusals_while_the_head_is_unchanged_do_not_lose_the_claim(store: MemoryStore) -> None:
+    update(store, adding(entry(0)))
+
+    def refuse(operation: str, key: str) -> None:
+        if operation == "put":
+            raise PreconditionFailed(key, "412")
+
+    store.before = refuse
+    with pytest.raises(RemoteUnavailable, match="the ETag is unchanged"):
+        update(store, adding(entry(10)))
 
 
 def test_endless_contention_ends(store: MemoryStore) -> None:

@@ -135,6 +135,15 @@ def test_rules_of_no_concern() -> None:
     assert "AbortIncomplete" in warnings(facts, "")[0], "the rule does not reach all of it"
 
 
+@pytest.mark.parametrize(("prefix", "applies"), [("", True), ("tier/", True), ("other/", False), ("tier/t-", False)])
+def test_only_a_rule_that_covers_the_prefix_expires_old_versions(prefix: str, applies: bool) -> None:
+    rule = Rule(
+        name="r", prefix=prefix, tagged=False, expires=False, moves_to=(), old_versions_go=True, aborts_uploads=True
+    )
+    note = warnings(BucketFacts(versioning="Enabled", rules=(rule,)), "tier/")[-1]
+    assert ("until a lifecycle rule" in note) == applies
+
+
 def test_versions_are_listed_key_by_key_and_go_for_good(either: S3Store) -> None:
     kept = versioned(WatchedStore(either, SystemClock()))
     assert kept is not None

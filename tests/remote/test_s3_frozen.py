@@ -120,6 +120,27 @@ def test_an_archive_tier_of_intelligent_tiering(store: S3Store) -> None:
     assert asked == [{"GlacierJobParameters": {"Tier": "Standard"}}], "what is thawed there stays"
 
 
+@pytest.mark.parametrize(
+    ("head", "tier"),
+    [
+        ({"StorageClass": "GLACIER"}, "Expedited"),
+        ({"StorageClass": "DEEP_ARCHIVE"}, "Standard"),
+        ({"StorageClass": "INTELLIGENT_TIERING", "ArchiveStatus": "ARCHIVE_ACCESS"}, "Expedited"),
+        ({"StorageClass": "INTELLIGENT_TIERING", "ArchiveStatus": "DEEP_ARCHIVE_ACCESS"}, "Standard"),
+    ],
+)
+def test_deep_archive_tiers_have_no_expedited_retrieval(store: S3Store, head: dict[str, str], tier: str) -> None:
+    tiers: list[str] = []
+
+    def note(params: dict[str, Any], **_: object) -> None:
+        tiers.append(params["RestoreRequest"]["GlacierJobParameters"]["Tier"])
+
+    store.client.meta.events.register("after-call.s3.HeadObject", lambda parsed, **_: parsed.update(head))
+    store.client.meta.events.register("provide-client-params.s3.RestoreObject", note)
+    thaw(bucket_of(store), ["two"], days=9, tier="Expedited", dry=False)
+    assert tiers == [tier]
+
+
 def test_the_verb(store: S3Store, moto_endpoint: str, capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     where = ["restore", "--remote", f"s3://{store.bucket}/", "--to", tmp_path / "to", "--thaw"]
     sets = [f"remote.s3.endpoint={moto_endpoint}", "remote.s3.region=us-east-1", "remote.s3.access.key.id=a"]

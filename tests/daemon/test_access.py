@@ -87,6 +87,15 @@ def test_what_a_lost_registry_knew_comes_back_once(registry: Registry) -> None:
     assert registry.acls() == []
 
 
+def test_rules_that_cannot_be_exported_until_a_restart_are_reported(registry: Registry) -> None:
+    tier = Tier()
+    owe(registry, earlier=False)
+    assert look(registry, tier).failure is None
+    registry.change_acls([ALLOW], ())
+    assert "restart tierd" in str(look(registry, tier).failure)
+    assert tier.kept == []
+
+
 def test_a_silent_bucket_keeps_what_it_has_for_a_later_start(registry: Registry) -> None:
     tier = Tier(claim=Claim(state=ClaimState.PENDING, epoch=1), kept=[ENFORCED])
     owe(registry, earlier=False)

@@ -48,6 +48,8 @@ def test_a_failing_disk_takes_only_its_own_partitions_away(tmp_path: Path) -> No
         told = health(daemon)
         assert (told["status"], len(told["reasons"])) == ("degraded", 1 + len(bad))  # the directory, and what is in it
         assert all(any(reason.startswith(f"t-{number}: is offline") for reason in told["reasons"]) for number in bad)
+        assert 'tierd_archiving_failures{operation="archive"} 2.0' in metrics
+        assert "the partition is offline" in daemon.verb("copy", "--wait", expect=3).stderr
         assert daemon.stop() == 0
 
         daemon.start()  # the disk is still dead

@@ -2,11 +2,15 @@
 
 import json
 import shutil
+import ssl
+import threading
+from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 from confluent_kafka import Consumer, TopicPartition
 
 from kit import tiers, traffic
+from kit.certificates import Authority
 from kit.cli import tierd
 from kit.daemon import running
 from kit.golden import golden
@@ -59,3 +63,22 @@ def test_partition_without_topic_id_is_reported(tmp_path, capsys):
     (partition / "partition.metadata").unlink()
     with running(tmp_path / "data", f"file:{tmp_path / 'bucket'}", *HTTP) as daemon:
         assert assert_reported(capsys, daemon, "codec-none-0", "archive", "codec-none-0") == 3
+
+
+@pytest.mark.full
+def test_unknown_certificate_authority_is_reported(tmp_path, capsys):
+    signed = Authority(tmp_path / "ca").sign("s3")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(signed.certificate, signed.key)
+    with HTTPServer(("127.0.0.1", 0), BaseHTTPRequestHandler) as server:
+        server.socket = context.wrap_socket(server.socket, server_side=True)
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        endpoint = ("--set", f"remote.s3.endpoint=https://127.0.0.1:{server.server_port}")
+        credentials = {"AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "secret"}
+        try:
+            with running(tmp_path / "data", "s3://archive/k/", *endpoint, *HTTP, env=credentials) as daemon:
+                tiers.create(daemon, "orders")
+                tiers.until("the second attempt has failed", lambda: daemon.status()["failures"] or None)
+                assert assert_reported(capsys, daemon, "orders-0", "claim", "CERTIFICATE_VERIFY_FAILED") == 5
+        finally:
+            server.shutdown()

@@ -156,6 +156,20 @@ def test_failing_ownership_check_is_reported_and_keeps_the_claim(tmp_path):
     drive(tmp_path, work)
 
 
+def test_deletes_suspended_by_a_clock_jump_are_reported(tmp_path):
+    async def work(bench):
+        await opened(bench)
+        await bench.copy()
+        bench.clock.step_wall(DAY_MS)
+        ((operation, _, error),) = reported(bench)
+        assert operation is Operation.RETENTION
+        assert "jumped" in error
+        bench.clock.step_wall(-DAY_MS)
+        assert reported(bench) == []
+
+    drive(tmp_path, work)
+
+
 def test_single_transient_error_is_not_reported():
     tracker = FailureTracker()
     tracker.failed(Operation.HEAD, RemoteUnavailable("first"))

@@ -320,6 +320,8 @@ class Tierer:
         self.state.failures.succeeded(_FILE_OPERATIONS[series])
 
     def _maintenance_failures(self) -> Iterator[Failure]:
+        if self.state.held and (suspended := self.retention.trouble()) is not None:
+            yield Failure(operation=Operation.RETENTION, error=f"evictions and deletes are suspended: {suspended}")
         for files in self._files.values():
             if files.delete_error is not None:
                 yield Failure(operation=Operation.DELETE, error=str(files.delete_error))

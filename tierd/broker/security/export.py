@@ -15,6 +15,7 @@ log = logging.getLogger(__name__)
 
 OWED: Final = "access.owed"
 """Where the registry notes that the bucket may know rules that it lacks; while it does, none are written there."""
+_NOT_LOADED = "the bucket was unavailable at startup, so its ACLs and quotas have not been loaded; restart tierd"
 
 
 class AccessTier(Protocol):
@@ -42,7 +43,7 @@ class AccessExport:
         """The registry's changes when the bucket was last known to have all; None: not in this run."""
         self._exporting = asyncio.Lock()
         self.failure: Failure | None = None
-        """Set while the bucket's current file cannot be read, which prevents the export."""
+        """Set while the bucket's current file is unreadable or has not been loaded, which prevents the export."""
 
     async def run(self) -> None:
         while True:
@@ -61,19 +62,19 @@ class AccessExport:
             if isinstance(error, CorruptFile):
                 self.failure = Failure(operation=Operation.ACCESS_FILE, error=str(error))
             return error
-        self.failure = None
         return None
 
     async def _export(self) -> None:
         changes = self._registry.access_changes
         if changes == self._written:
             return
-        if await asyncio.to_thread(self._registry.get, OWED):
-            return
         file = await asyncio.to_thread(self._taken)
+        if await asyncio.to_thread(self._registry.get, OWED):
+            self.failure = None if file.is_empty else Failure(operation=Operation.ACCESS_FILE, error=_NOT_LOADED)
+            return
         if self._written is not None or not file.is_empty or await self._tier.newest_access() is not None:
             await self._tier.keep_access(await asyncio.to_thread(encode_access, file))
-        self._written = changes
+        self._written, self.failure = changes, None
 
     def _taken(self) -> AccessFile:
         registry = self._registry

@@ -1,0 +1,85 @@
+"""A daemon follows its archive to a complete copy, and its commands find the S3 server through the state directory."""
+
+import json
+import os
+import shutil
+
+import pytest
+
+from kit import tiers, traffic
+from kit.bucket import in_s3
+from kit.cli import tierd
+from kit.daemon import running
+from kit.minio import S3Server
+
+pytestmark = pytest.mark.e2e
+
+
+def archive_records(daemon):
+    sent = list(traffic.stream("orders", 0, 10, 100))
+    traffic.produce_confluent(daemon.address, "orders", sent)
+    tiers.copy(daemon, roll=True)
+    tiers.evict(daemon)
+    return sent
+
+
+def test_relocate_from_a_directory_to_s3(tmp_path, capsys, moto_endpoint, monkeypatch):
+    old, password = tmp_path / "old", tmp_path / "password"
+    new = in_s3(S3Server(moto_endpoint, tmp_path, os.getpid()), "relocated")
+    for name, value in new.env.items():
+        monkeypatch.setenv(name, value)
+    password.write_text("a password\n")
+
+    def relocate(*words):
+        return tierd(capsys, "relocate", *daemon.place, *words)
+
+    with running(tmp_path / "data", f"file:{old}") as daemon:
+        sent = archive_records(daemon)
+        assert tierd(capsys, "users", "add", "alice", "--password-file", password, *daemon.place).code == 0
+        assert "stop it first" in relocate("--remote", new.url, *new.sets).err
+        daemon.stop()
+
+        assert relocate("--remote", new.url, *new.sets).code == 4, "an empty bucket"
+        for number, pattern in enumerate(("*/0/*.log", "*/0/*.rsm-manifest", "tierd/*/*/0.json", "tierd/[to]*/*.json")):
+            for path in old.glob(pattern):
+                partial = shutil.copytree(old, tmp_path / f"partial-{number}-{path.name}")
+                (partial / path.relative_to(old)).unlink()
+                refused = relocate("--remote", f"file:{partial}", "--json")
+                assert (refused.code, json.loads(refused.out)["problem_count"]) == (1, 1), path
+        assert len(list(tmp_path.glob("partial-*"))) == 5
+
+        new.mirror(old)
+        daemon.remote = new.url
+        assert "tierd relocate" in tiers.refused(daemon)
+        with new.only_read():
+            moved = relocate("--remote", new.url, *new.sets, "--json")
+        assert (moved.code, json.loads(moved.out)["segments"]) == (0, 1), moved
+        shutil.rmtree(old)
+
+        daemon.start()  # from here on, only the state directory knows the endpoint
+        tiers.read_back(daemon, "orders", sent)
+        assert "alice" in tierd(capsys, "users", "list", *daemon.place).out
+        assert tierd(capsys, "config", "reload", *daemon.place, "--json").out.strip() == "[]"
+        tiers.copy(daemon)
+        daemon.stop()
+        assert tierd(capsys, "rebuild", *daemon.place).code == 0
+        assert tierd(capsys, "verify", "--deep", *daemon.place).code == 0
+
+
+def test_mistyped_bucket_name_is_shown_and_can_be_corrected(tmp_path, capsys, moto_endpoint):
+    bucket = in_s3(S3Server(moto_endpoint, tmp_path, os.getpid()), "corrected")
+    sets = (*bucket.sets, "--set", "http.address=127.0.0.1:0")
+    with running(tmp_path / "data", "s3://corected/tier/", *sets, env=bucket.env) as daemon:
+        sent = list(traffic.stream("orders", 0, 10, 100))
+        traffic.produce_confluent(daemon.address, "orders", sent)
+        for command in (("status",), ("why", "orders-0"), ("copy", "--wait")):
+            ended = tierd(capsys, *command, *daemon.place)
+            assert "the bucket does not exist" in ended.out + ended.err
+        assert "the bucket does not exist" in tiers.http(daemon, "/health")
+        daemon.stop()
+
+        daemon.remote = bucket.url
+        daemon.start()
+        tiers.copy(daemon, roll=True)
+        tiers.evict(daemon)
+        tiers.read_back(daemon, "orders", sent)

@@ -17,6 +17,7 @@ from tierd.config.load import Options, load
 from tierd.config.model import OWN
 from tierd.config.state_files import REGISTRY
 from tierd.daemon.assign_ids import Assignment, IdOrigin, assign_topic_ids
+from tierd.daemon.remote_binding import with_stored_remote
 from tierd.remote.failures import printable
 from tierd.remote.open import open_store
 from tierd.storage.dirlock import DirectoryLock
@@ -66,7 +67,7 @@ def assign_ids(
         url = settings.remote.url or stored_url
         if stored_url not in (None, url):
             raise StartRefused(f"{settings.state_dir} uses the bucket {stored_url}, not {url}: omit --remote")
-        bucket = None if url is None else open_store(url, settings.remote, disk=disk, clock=clock)
+        bucket = None if url is None else open_store(url, with_stored_remote(settings).remote, disk=disk, clock=clock)
         if bucket is not None:
             stack.callback(bucket.store.close)
         results = []

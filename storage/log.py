@@ -25,11 +25,12 @@ from tierd.storage.log_views import partition_view
 from tierd.storage.look import Looking, look_at
 from tierd.storage.readable import ReadableLog
 from tierd.storage.replay import aborted_entry, take_in
+from tierd.storage.retention import active_has_expired
 from tierd.storage.roll import must_roll, roll_segments
 from tierd.storage.segment import Segment
 from tierd.storage.timelookup import TimeLookup
 from tierd.storage.validate import check_batch
-from tierd.storage.view import PartitionView
+from tierd.storage.view import PartitionView, age_anchor_ms
 
 log = logging.getLogger(__name__)
 
@@ -260,6 +261,15 @@ class Log(ReadableLog):
         if first_ms is None or segment_ms is None or now_ms - first_ms <= segment_ms:
             return False
         return self.roll()
+
+    def roll_if_expired(self, now_ms: int, copied_to: int | None, *, tiered: bool) -> bool:
+        """Housekeeping: roll the active segment if time retention is due for it. Raises DiskFull, OSError."""
+        active = self._segments.active
+        if not active.size_bytes or self.read_only is not None or not self._begun:
+            return False
+        largest = active.largest_timestamp()
+        anchor_ms = age_anchor_ms(largest and largest[0], active.append_ms)
+        return active_has_expired(self.view(), anchor_ms, copied_to, tiered=tiered, now_ms=now_ms) and self.roll()
 
     def expire_producers(self, now_ms: int, after_ms: int) -> int:
         """Housekeeping: forget producers silent for *after_ms* without an open transaction; how many."""

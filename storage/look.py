@@ -4,13 +4,13 @@ Apart from `validate`, which decides with it, because it may take long: the call
 back with the verdict. Pure; any thread, any process.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, Protocol
 
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.storage.compression import LIMIT_BYTES, Codec
 from tierd.storage.errors import InvalidRecord, InvalidTimestamp, RecordError
-from tierd.storage.header import BatchHeader, parse_header
+from tierd.storage.header import LOG_APPEND_TIME, BatchHeader, parse_header
 from tierd.storage.records import iter_records
 
 SHORT_RECORDS: Final = 200
@@ -30,7 +30,7 @@ class Look:
     between_ms: tuple[int, ...] = ()
     """(least, most) that a timestamp may be; empty: the header has shown that all are in range."""
     decode: bool = False
-    """Whether every record must decode and the offsets must be without gaps; then the largest timestamp is wanted."""
+    """Whether every record must decode and the offsets must be without gaps."""
     keys: bool = False
     """Whether every record must have a key."""
 
@@ -40,7 +40,7 @@ class Verdict:
     """What was found; the first of what is wrong decides."""
 
     largest_ms: int | None = None
-    """Of the timestamps, when they were wanted; -1 when no record has any."""
+    """The largest record timestamp; -1 when no record has any."""
     out_of_range: tuple[RecordError, ...] = ()
     broken: str | None = None
     keyless: int = 0
@@ -100,8 +100,12 @@ def _look(batch: memoryview, header: BatchHeader, look: Look, limit_bytes: int) 
     late: list[RecordError] = []
     keyless: list[int] = []
     largest = _NO_TIMESTAMP
+    if header.log_append_time:  # only the broker may set this bit, which would hide the record timestamps
+        header = replace(header, attributes=header.attributes & ~LOG_APPEND_TIME)
     for i, record in enumerate(iter_records(batch, header, look.where, limit_bytes=limit_bytes)):
         time_ms = record.timestamp_ms
+        if time_ms > largest:
+            largest = time_ms
         if look.between_ms and time_ms != _NO_TIMESTAMP and not least <= time_ms <= most:
             late.append(_out_of_range(i, time_ms, least, most))
             if len(late) == _MOST_RECORD_ERRORS:
@@ -110,13 +114,11 @@ def _look(batch: memoryview, header: BatchHeader, look: Look, limit_bytes: int) 
             if record.offset != header.base_offset + i:
                 delta = record.offset - header.base_offset
                 return Verdict(out_of_range=tuple(late), broken=f"record {i} of the batch has offset delta {delta}")
-            if time_ms > largest:
-                largest = time_ms
             if record.key is None and look.keys:
                 keyless.append(i)
     text = f"Compacted topic cannot accept message without key in topic partition {look.where}"
     shown = tuple([RecordError(i, text) for i in keyless[:_MOST_RECORD_ERRORS]])
-    return Verdict(largest if look.decode else None, tuple(late), None, len(keyless), shown)
+    return Verdict(largest, tuple(late), None, len(keyless), shown)
 
 
 def _out_of_range(i: int, timestamp_ms: int, least: int, most: int) -> RecordError:

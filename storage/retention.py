@@ -95,6 +95,25 @@ def may_let_go(view: PartitionView, oldest: SegmentView | None, remote_bytes: in
     return limit is not None and limit[0] <= now_ms
 
 
+def active_has_expired(
+    view: PartitionView, anchor_ms: int, copied_to: int | None, *, tiered: bool, now_ms: int
+) -> bool:
+    """Whether time retention is due for the active segment, whose age counts from *anchor_ms*, so that it must roll.
+
+    As in Kafka, it does not roll while an older segment holds retention back: it could not be removed anyway, and a
+    bucket outage would produce many small segments.
+    """
+    settings = view.settings
+    closed = [segment for segment in view.closed if segment.next_base > view.log_start]
+    if tiered and closed and closed[-1].next_base > (copied_to or 0):
+        return False
+    limits = [settings.retention_ms] if settings.deletes else []
+    if tiered and not settings.remote_log_copy_disable:
+        limits.append(settings.local_retention_ms)
+    newest_ms = max(0, anchor_ms, *(segment.age_anchor_ms for segment in closed))
+    return any(keep_ms is not None and newest_ms + keep_ms < now_ms for keep_ms in limits)
+
+
 def _order(piece: SegmentView) -> tuple[int, int]:
     return piece.base, -piece.next_base
 

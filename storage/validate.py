@@ -40,8 +40,9 @@ def check_batch(
     """The header of the one batch in *records*, which may be followed by less than a batch.
 
     *internal* batches come from tierd itself: control batches, transactions and any size are fine. Under
-    `tierd.validate.records=full` and in compacted topics every record is decoded, and a wrong largest timestamp is put
-    right in place. Raises the errors of tierd.storage.errors, and what *looking* at the records raises.
+    `tierd.validate.records=full` and in compacted topics every record is decoded, as it is when the header's timestamps
+    are missing or out of range; a wrong largest timestamp is then corrected in place.
+    Raises the errors of tierd.storage.errors, and what *looking* at the records raises.
     """
     header = _framed(records)
     if not internal:
@@ -66,7 +67,8 @@ def _look_for(header: BatchHeader, settings: TopicSettings, now_ms: int, *, inte
         most = now_ms + settings.message_timestamp_after_max_ms
         before_ms = settings.message_timestamp_before_max_ms
         least = now_ms - (_MOST_I64 if before_ms is None else before_ms)
-        if header.max_timestamp_ms > most or (header.base_timestamp_ms < least and header.max_timestamp_ms >= 0):
+        # A missing or impossible max timestamp (Sarama up to 1.45.0 sends -1) fails this test too.
+        if not (least <= header.base_timestamp_ms <= header.max_timestamp_ms <= most and header.max_timestamp_ms >= 0):
             between = (least, most)
     compacted = settings.compacted and not internal
     decode = compacted or (not internal and settings.tierd_validate_records == "full")

@@ -214,9 +214,10 @@ def test_retention_without_a_bucket(plain: Running, clock: FakeClock) -> None:
     clock.advance(HOUR_MS + 1)
     step(plain)
     log = plain.log("t")
-    assert log.log_start == log.local_start == plain.call(log.view).active_base
+    assert log.log_start == log.local_start == plain.call(log.view).active_base == 60
     with Client(plain.address) as client:
         assert client.fetch("t", 0).error_code == 1
+        assert client.produce("t", batch(t0=clock.now_ms())).base_offset == 60
         assert offsets_of(client.fetch("t", log.log_start).records)
 
 

@@ -1,4 +1,4 @@
-"""Writers of message formats v0 and v1 for tests. They share no code with tierd's parser."""
+"""Test data as old brokers and clients wrote it. The writers share no code with the parsers under test."""
 
 import gzip
 import struct
@@ -6,6 +6,7 @@ import zlib
 
 import cramjam
 import lz4.frame
+from crc32c import crc32c
 
 NONE, GZIP, SNAPPY, LZ4 = range(4)
 LOG_APPEND_TIME = 0x08
@@ -46,3 +47,18 @@ def message_set(magic, codec, records, append_time_ms=None):
 def numbered(offsets, magic=1):
     """Records whose timestamp, key and value follow from the offset; in format v0 the timestamp is -1."""
     return [(n, T0_MS + 1000 * n if magic else -1, b"k%d" % n, b"v%d" % n) for n in offsets]
+
+
+def with_max_timestamp(batch, timestamp_ms=-1):
+    """A v2 *batch* with another max timestamp in its header. Sarama up to 1.45.0 sends -1."""
+    covered = batch[21:35] + struct.pack(">q", timestamp_ms) + batch[43:]
+    return batch[:17] + struct.pack(">I", crc32c(covered)) + covered
+
+
+def write_partition(directory, segments, topic_id=None):
+    """Write *segments* (base offset to bytes) as `.log` files, without indexes or leader epochs."""
+    directory.mkdir(parents=True)
+    for base, raw in segments.items():
+        (directory / f"{base:020d}.log").write_bytes(raw)
+    if topic_id is not None:
+        (directory / "partition.metadata").write_text(f"version: 0\ntopic_id: {topic_id}")

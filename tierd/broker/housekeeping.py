@@ -110,6 +110,7 @@ class Housekeeping:
             self._touched()
         await self.flush(dirty)
         if self._is_due("retention", self._retention_check_ms):
+            await self._roll_expired()
             await self._retain()
         await self._checkpoint()
         for directory in self._partitions.directories:
@@ -179,6 +180,23 @@ class Housekeeping:
                 continue
             if rolled or partition.log.flush_due(self._clock.monotonic_ms()):  # settings may have come to ask for it
                 self._dirty[partition] = None
+
+    async def _roll_expired(self) -> None:
+        """Retention removes only closed segments, so close the active ones that it is due for."""
+        now_ms = self._clock.now_ms()
+        rolled = []
+        async for partition in in_turns(self._partitions, _A_TURN):
+            tiered = self._tier is not None and partition.tiered
+            if partition.deleted or partition.offline or (partition.remote is not None and not tiered):
+                continue
+            try:
+                if partition.log.roll_if_expired(now_ms, partition.copied_to, tiered=tiered):
+                    rolled.append(partition)
+            except (TierdError, OSError) as error:
+                self._partitions.met(partition, error, "no roll")
+        if rolled:
+            self._touched()
+            await self.flush(rolled)
 
     async def _expire_producers(self) -> None:
         now_ms = self._clock.now_ms()

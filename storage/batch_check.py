@@ -6,6 +6,7 @@ from crc32c import crc32c
 from typing_extensions import Buffer
 
 from tierd.base.errors import CorruptFile
+from tierd.storage.batch import size_at
 from tierd.storage.header import (
     CRC_START,
     HEADER_BYTES,
@@ -75,8 +76,7 @@ class BatchStream:
         """
         taken = 0
         while self._check is None:
-            is_v2 = len(self._head) > MAGIC_AT and self._head[MAGIC_AT] == MAGIC
-            missing_bytes = (HEADER_BYTES if is_v2 else MIN_BATCH_BYTES) - len(self._head)
+            missing_bytes = self._header_bytes() - len(self._head)
             if not missing_bytes:
                 self._check = self._begin(position, floor)
             elif taken == len(piece):
@@ -95,6 +95,14 @@ class BatchStream:
         self._check = None
         self._head.clear()
         return taken, header
+
+    def _header_bytes(self) -> int:
+        """How many bytes `parse_header` needs, as far as the collected ones tell."""
+        if len(self._head) < MIN_BATCH_BYTES:
+            return MIN_BATCH_BYTES
+        if self._head[MAGIC_AT] == MAGIC:
+            return HEADER_BYTES
+        return min(max(size_at(self._head), MIN_BATCH_BYTES), HEADER_BYTES)
 
     def _begin(self, position: int, floor: int) -> BatchCheck:
         head = bytes(self._head)

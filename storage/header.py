@@ -158,10 +158,10 @@ def parse_header(buf: Buffer, position: int = 0, where: str = "") -> BatchHeader
 def _parse_legacy_header(buf: Buffer, position: int, where: str) -> BatchHeader:
     """Parse what is not a complete v2 header.
 
-    The key and value lengths are checked as far as *buf* has them. This tells a v0 message from a torn v2 header that
-    is followed by zeros.
+    The key and value lengths are checked if they are within the first HEADER_BYTES. This tells a v0 message from a
+    torn v2 header that is followed by zeros.
     """
-    available = memoryview(buf).nbytes - position
+    available = min(memoryview(buf).nbytes - position, HEADER_BYTES)
     if available < MIN_BATCH_BYTES or memoryview(buf)[position + MAGIC_AT] == MAGIC:
         raise CorruptFile(where, position, f"no room for a batch header of {HEADER_BYTES} bytes")
     offset, length, crc, magic, attributes, timestamp_ms = _LEGACY_HEADER.unpack_from(buf, position)

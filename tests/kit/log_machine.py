@@ -15,7 +15,7 @@ from hypothesis import settings
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from kit import compaction
-from kit.log_model import Model, client_batch
+from kit.log_model import Model, client_batch, stored
 from kit.logs import SMALL, T0, TOPIC_ID, TP, Place, by_time, largest_timestamp, slice_bytes
 from kit.model_disk import ModelDisk, PowerCut
 from tierd.broker.retention import released
@@ -296,4 +296,12 @@ class CompactedModel(LogModel):
             report = compaction.clean(self.log, T0, copied_to=copied_to, disk=self.disk)
             assert report is not None
             assert report.cleaned_to == plan.stop
+            # The transaction index may still know of an abort whose marker was lost; the model does not.
+            uncertain = {
+                offset
+                for sent in self.model.sent
+                if sent.transactional and sent.producer in self.model.strangers
+                for offset in range(max(sent.first, plan.start), sent.next_offset)
+            }
+            self.model.doubtful |= uncertain - {record.offset for record in stored(self.log)}
             self.model.cleaned()

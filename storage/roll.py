@@ -5,6 +5,7 @@ from tierd.base.errors import DiskFull
 from tierd.config.topic import TopicSettings
 from tierd.storage.batch import BatchHeader
 from tierd.storage.fdcache import FdCache
+from tierd.storage.header import NO_TIMESTAMP
 from tierd.storage.index import MAX_RELATIVE
 from tierd.storage.indexcache import IndexCache
 from tierd.storage.names import Suffix
@@ -22,6 +23,8 @@ def must_roll(active: Segment, header: BatchHeader, offset: int, settings: Topic
         return False
     if active.size_bytes + header.size_bytes > settings.roll_bytes:
         return True
+    if builder.max_timestamp_ms < 0 <= header.max_timestamp_ms and active.hidden_ms != NO_TIMESTAMP:
+        return True  # existing batches without timestamps keep their retention age, the file's modification time
     segment_ms, first_ms = settings.roll_ms, builder.first_timestamp_ms
     if (
         segment_ms is not None

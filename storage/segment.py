@@ -38,6 +38,7 @@ class Segment:
         "gone",
         "handle",
         "has_txn_index",
+        "hidden_ms",
         "hints",
         "hollow",
         "largest",
@@ -67,6 +68,8 @@ class Segment:
         """Indexes of a closed segment while in use (IndexCache)."""
         self.largest: tuple[int, int] | None = None
         """(largest timestamp, last offset of its batch) of a closed segment once asked for."""
+        self.hidden_ms: int | None = None
+        """Largest timestamp in batches whose header lacks it (hidden_timestamps.py); -1 if none, None if unknown."""
         self.hints: dict[int, int] = {}
         """Offset -> position of the first batch at or above it, where readers stopped: most go on from there."""
         self.view: SegmentView | None = None
@@ -120,6 +123,7 @@ class Segment:
                 file.truncate(size_bytes)
             finally:
                 file.close()
+        self.hidden_ms = NO_TIMESTAMP
         self.activate(disk, IndexBuilder(self.base), AbortedEntries())
 
     def extend_indexes(self, disk: Disk, index_bytes: int) -> None:

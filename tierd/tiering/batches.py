@@ -14,13 +14,13 @@ from tierd.tiering.verify.look import read_manifest
 from tierd.tiering.verify.segment import LogStream
 
 Batches = Iterable[tuple[int, BatchHeader, bytes | memoryview]]
-"""(position, header, bytes); the bytes of control batches only, else none."""
+"""(position, header, bytes); the bytes only of control batches and of those that lack their max timestamp."""
 
 
 def batches_of(scan: SegmentScan) -> Iterator[tuple[int, BatchHeader, bytes | memoryview]]:
     """Raises CorruptFile where the segment is not good to its end."""
     for position, header in scan:
-        yield position, header, scan.batch(header) if header.control else b""
+        yield position, header, scan.batch(header) if header.control or header.lacks_max_timestamp else b""
     scan.require_whole()
 
 

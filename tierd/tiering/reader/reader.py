@@ -150,6 +150,7 @@ class RemoteReader:
     def forget(self, segment_id: Uuid) -> None:
         """The segment's delete has begun: drop what is cached of it and not in use."""
         self._streams.forget(segment_id)
+        self._times.forget(segment_id)
         self._pool.forget(segment_id)
         self._indexes.forget(segment_id)
 

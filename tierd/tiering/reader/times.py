@@ -1,13 +1,17 @@
 """Look-ups by time over remote segments (storage/ENGINE.md, "Read")."""
 
 import asyncio
+import logging
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Executor
+from functools import partial
 from typing import TypeVar
 
-from tierd.base.ids import PartitionId
-from tierd.storage.header import HEADER_BYTES, BatchHeader, parse_header
+from tierd.base.errors import TierdError
+from tierd.base.ids import PartitionId, Uuid
+from tierd.storage.header import HEADER_BYTES, NO_TIMESTAMP, BatchHeader, parse_header
+from tierd.storage.hidden_timestamps import MAX_AHEAD_MS, Check, SegmentTimes, max_timestamp_of, plan_checks
 from tierd.storage.records import Record, iter_records
 from tierd.storage.view import TimestampOffset
 from tierd.tiering.reader.cache import DiskCache
@@ -16,7 +20,12 @@ from tierd.tiering.reader.pool import ExtentPool
 from tierd.tiering.reader.table import BatchTable, Cut
 from tierd.tiering.segments import RemoteSegment, SegmentSource
 
+log = logging.getLogger(__name__)
+
 T = TypeVar("T")
+
+_OPTIONAL_CHECK_S = 2.0
+"""A search waits no longer than this for the checks of segments that are not known to have hidden timestamps."""
 
 Scan = Callable[[int, str, BatchTable, int], T | None]
 """(descriptor, name, table, number of the first batch) of an extent -> what was found there. Runs in a thread."""
@@ -40,24 +49,96 @@ class TimeLookups:
         self._cache = cache
         self._threads = threads
         self._want_bytes = want_bytes
+        self._hidden_ms: dict[Uuid, int] = {}
+        """By segment id: the largest hidden timestamp (storage/hidden_timestamps.py), or -1 if none was found."""
+
+    def forget(self, segment_id: Uuid) -> None:
+        self._hidden_ms.pop(segment_id, None)
 
     async def first_at(self, part: PartitionId, timestamp_ms: int, start: int, stop: int) -> TimestampOffset | None:
         """The first record with offset in [start, stop) and timestamp >= *timestamp_ms*; control records count."""
-        for segment in await self._segments(part, start, stop):
-            if segment.largest_timestamp_ms is not None and segment.largest_timestamp_ms >= timestamp_ms:
+        segments = await self._segments(part, start, stop)
+        checks = remote_checks(segments, timestamp_ms)
+        await self._check_dated(segments, checks)
+        for segment in segments:
+            if not segment.largest_timestamp_ms and segment.base in checks:
+                await self._find_hidden(segment, checks[segment.base])
+            if self._largest_ms(segment) >= max(timestamp_ms, 0):
                 found = await self._first_in(segment, timestamp_ms, start, stop)
                 if found is not None:
                     return found
         return None
 
     async def largest(self, part: PartitionId, start: int, stop: int) -> TimestampOffset | None:
-        """The earliest record with offset in [start, stop) that has the largest timestamp there."""
-        dated = [s for s in await self._segments(part, start, stop) if s.largest_timestamp_ms is not None]
+        """The earliest record with offset in [start, stop) that has the largest timestamp there.
+
+        This needs no request unless a segment has no timestamp at all in its manifest.
+        """
+        segments = await self._segments(part, start, stop)
+        undated = [segment for segment in segments if not segment.largest_timestamp_ms]
+        if undated:
+            known_ms = max(map(self._largest_ms, segments))
+            checks = remote_checks(segments, known_ms + 1)
+            await self._check_dated(segments, checks)
+            for segment in reversed(undated):
+                check = checks.get(segment.base)
+                if check is Check.ALL or (check is not None and segment.append_ms + MAX_AHEAD_MS >= known_ms):
+                    await self._find_hidden(segment, check)
+                    known_ms = max(known_ms, self._largest_ms(segment))
         best: TimestampOffset | None = None
-        for segment in sorted(dated, key=lambda s: (-(s.largest_timestamp_ms or 0), s.base)):
-            if best is None or _may_beat(segment, best):
+        for segment in sorted(segments, key=lambda one: (-self._largest_ms(one), one.base)):
+            largest_ms = self._largest_ms(segment)
+            if largest_ms >= 0 and (best is None or (largest_ms, -segment.base) > (best.timestamp_ms, -best.offset)):
                 best = _better(best, await self._largest_in(segment, start, stop))
         return best
+
+    def _largest_ms(self, segment: RemoteSegment) -> int:
+        """The largest timestamp known, hidden or not; -1 if there is none."""
+        hidden_ms = self._hidden_ms.get(segment.segment_id, NO_TIMESTAMP)
+        return hidden_ms if segment.largest_timestamp_ms is None else max(hidden_ms, segment.largest_timestamp_ms)
+
+    async def _check_dated(self, segments: list[RemoteSegment], checks: dict[int, Check]) -> None:
+        """Run the checks of segments that have a timestamp in their manifest, concurrently.
+
+        These rarely find anything, so an unreadable or slow segment does not fail the search.
+        """
+
+        async def check(segment: RemoteSegment) -> None:
+            try:
+                async with asyncio.timeout(_OPTIONAL_CHECK_S):
+                    if checks[segment.base] is Check.ALL:
+                        await self._find_hidden(segment, Check.ALL)
+                    if segment.segment_id in self._hidden_ms or not await self._last_lacks_timestamp(segment):
+                        return
+            except (TierdError, TimeoutError) as error:
+                log.debug("segment not checked for missing max timestamps: %s", error, extra={"key": segment.log_key})
+                return
+            await self._find_hidden(segment, Check.ALL)
+
+        dated = [one for one in segments if one.base in checks and one.largest_timestamp_ms]
+        await asyncio.gather(*map(check, dated))
+
+    async def _last_lacks_timestamp(self, segment: RemoteSegment) -> bool:
+        last_offset = segment.next_base - 1
+        return bool(await self._scan(segment, last_offset, segment.next_base, _lacks_timestamp))
+
+    async def _find_hidden(self, segment: RemoteSegment, check: Check) -> None:
+        """Read the segment once and remember its largest hidden timestamp."""
+        if segment.segment_id in self._hidden_ms:
+            return
+        hidden_ms = NO_TIMESTAMP
+
+        def scan(fd: int, name: str, table: BatchTable, number: int) -> bool | None:
+            nonlocal hidden_ms
+            for header, at in _batches(fd, table, number, segment.next_base, name):
+                if check is Check.IF_FIRST and header.is_legacy:
+                    return True
+                if header.lacks_max_timestamp:
+                    hidden_ms = max(hidden_ms, _max_timestamp(fd, header, at))
+            return None
+
+        await self._scan(segment, segment.base, segment.next_base, scan)
+        self._hidden_ms[segment.segment_id] = hidden_ms
 
     async def _segments(self, part: PartitionId, start: int, stop: int) -> list[RemoteSegment]:
         loop = asyncio.get_running_loop()
@@ -67,8 +148,9 @@ class TimeLookups:
     async def _first_in(
         self, segment: RemoteSegment, timestamp_ms: int, start: int, stop: int
     ) -> TimestampOffset | None:
-        times = await self._indexes.times(segment)
-        entry = times.entry_at(timestamp_ms - 1)
+        entry = None
+        if self._hidden_ms.get(segment.segment_id, NO_TIMESTAMP) < max(timestamp_ms, 0):
+            entry = (await self._indexes.times(segment)).entry_at(timestamp_ms - 1)
         earlier = entry[1] if entry is not None and await self._is_confirmed(segment, *entry) else None
         begin = max(start, segment.base) if earlier is None else max(start, earlier + 1)
         return await self._scan(
@@ -83,15 +165,17 @@ class TimeLookups:
 
         def compare(fd: int, name: str, table: BatchTable, number: int) -> bool:
             header, _ = next(_batches(fd, table, number, segment.next_base, name))
-            return table.base_offset(number) <= offset and header.max_timestamp_ms == timestamp_ms
+            matches = table.base_offset(number) <= offset and header.max_timestamp_ms == timestamp_ms
+            return matches and not header.lacks_max_timestamp
 
         return bool(await self._scan(segment, offset, offset + 1, compare))
 
     async def _largest_in(self, segment: RemoteSegment, start: int, stop: int) -> TimestampOffset | None:
-        largest, at = segment.largest_timestamp_ms, segment.largest_timestamp_offset
-        if largest is not None and at is not None and start <= at < stop:
+        largest, at = self._largest_ms(segment), segment.largest_timestamp_offset
+        is_hidden = largest == self._hidden_ms.get(segment.segment_id)
+        if not is_hidden and at is not None and start <= at < stop:
             return TimestampOffset(at, largest, _epoch_at(segment, at))
-        if largest is not None and start <= segment.base and segment.next_base <= stop:
+        if start <= segment.base and segment.next_base <= stop:
             return await self._first_in(segment, largest, start, stop)
         best: TimestampOffset | None = None
 
@@ -124,12 +208,26 @@ class TimeLookups:
         return None
 
 
+def remote_checks(segments: Iterable[RemoteSegment], timestamp_ms: int) -> dict[int, Check]:
+    """`plan_checks` for remote segments, without the checks that their metadata makes unnecessary."""
+    by_base = {segment.base: segment for segment in segments}
+    times = (SegmentTimes(s.base, s.size_bytes, s.largest_timestamp_ms, s.append_ms) for s in by_base.values())
+    checks = plan_checks(times, timestamp_ms)
+    for base, check in list(checks.items()):
+        segment = by_base[base]
+        is_legacy = check is Check.IF_FIRST and not segment.epochs
+        ends_dated = check is Check.IF_LAST and segment.largest_timestamp_offset == segment.next_base - 1
+        if is_legacy or ends_dated:
+            del checks[base]
+    return checks
+
+
 def first_at(
     fd: int, name: str, table: BatchTable, number: int, timestamp_ms: int, start: int, stop: int
 ) -> TimestampOffset | None:
     """Of an extent file, from batch *number* on: the first record in [start, stop) at *timestamp_ms* or later."""
     for header, at in _batches(fd, table, number, stop, name):
-        if header.max_timestamp_ms >= timestamp_ms:
+        if _max_timestamp(fd, header, at) >= timestamp_ms:
             for record in _records(fd, header, at, name):
                 if start <= record.offset < stop and record.timestamp_ms >= timestamp_ms:
                     return TimestampOffset(record.offset, record.timestamp_ms, header.leader_epoch)
@@ -140,7 +238,7 @@ def largest_in(fd: int, name: str, table: BatchTable, number: int, start: int, s
     """Of an extent file, from batch *number* on: the earliest record in [start, stop) with the largest time."""
     best: TimestampOffset | None = None
     for header, at in _batches(fd, table, number, stop, name):
-        if best is None or header.max_timestamp_ms > best.timestamp_ms:
+        if best is None or _max_timestamp(fd, header, at) > best.timestamp_ms:
             for record in _records(fd, header, at, name):
                 if start <= record.offset < stop and record.timestamp_ms >= 0:
                     found = TimestampOffset(record.offset, record.timestamp_ms, header.leader_epoch)
@@ -156,6 +254,14 @@ def _batches(fd: int, table: BatchTable, number: int, stop: int, name: str) -> I
         yield parse_header(os.pread(fd, HEADER_BYTES, at.position), 0, name), at
 
 
+def _lacks_timestamp(fd: int, name: str, table: BatchTable, number: int) -> bool:
+    return parse_header(os.pread(fd, HEADER_BYTES, table.position(number)), 0, name).lacks_max_timestamp
+
+
+def _max_timestamp(fd: int, header: BatchHeader, at: Cut) -> int:
+    return max_timestamp_of(header, partial(os.pread, fd, at.length, at.position))
+
+
 def _records(fd: int, header: BatchHeader, at: Cut, name: str) -> Iterator[Record]:
     return iter_records(os.pread(fd, at.length, at.position), header, name)
 
@@ -165,11 +271,6 @@ def _better(best: TimestampOffset | None, found: TimestampOffset | None) -> Time
     if best is None or found is None:
         return best or found
     return max(best, found, key=lambda at: (at.timestamp_ms, -at.offset))
-
-
-def _may_beat(segment: RemoteSegment, best: TimestampOffset) -> bool:
-    largest = segment.largest_timestamp_ms or 0
-    return largest > best.timestamp_ms or (largest == best.timestamp_ms and segment.base < best.offset)
 
 
 def _epoch_at(segment: RemoteSegment, offset: int) -> int | None:

@@ -6,7 +6,7 @@ that is torn: behind the cut as far as markers may belong to what others keep, b
 
 import logging
 import threading
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 
@@ -16,6 +16,7 @@ from tierd.remote.errors import NotFound
 from tierd.remote.open import Bucket
 from tierd.storage.snapshot import ProducerEntry
 from tierd.tiering.batches import remote_batches
+from tierd.tiering.reader.times import remote_checks
 from tierd.tiering.restore.pieces import Piece, producers_before, snapshot_at_end
 from tierd.tiering.restore.plan import PartitionPlan
 from tierd.tiering.restore.run import Progress
@@ -124,23 +125,31 @@ class Cutting:
 
     def _begin(self, one: _Log) -> None:
         """Find where the bound lies."""
-        for at, piece in enumerate(one.pieces):
-            if not _may_reach(piece, one.bound):
-                continue
-            if one.bound.offset is not None and piece.base >= one.bound.offset:
-                break
-            self._walk(one, at, True)
-            found = one.walks[at].cut
-            if found is not None:
-                one.cut = one.asked = found
-                return
-            if one.bound.offset is not None:
-                break
+        found = self._find_cut(one, _suspects(one))
+        if one.bound.until_ms is not None and any(walk.has_hidden_timestamps for walk in one.walks.values()):
+            found = self._find_cut(one, {piece.base for piece in one.pieces})  # its manifests cannot be trusted
+        if found is not None:
+            one.cut = one.asked = found
+            return
         if one.bound.offset is not None:
             one.cut = one.asked = min(one.bound.offset, one.plan.log_end)
         if one.holder == len(one.pieces) and one.pieces:
             walk = Walk(_NOWHERE).run(self._snapshot(one, len(one.pieces) - 1), ())
             one.hanging = dict(walk.transactions)
+
+    def _find_cut(self, one: _Log, suspects: Container[int]) -> int | None:
+        """Walk the pieces that may reach the bound, and those whose base is in *suspects*, until one does."""
+        for at, piece in enumerate(one.pieces):
+            may_reach = _may_reach(piece, one.bound)
+            if not may_reach and piece.base not in suspects:
+                continue
+            if one.bound.offset is not None and piece.base >= one.bound.offset:
+                break
+            if at not in one.walks:
+                self._walk(one, at, may_reach)
+            if one.walks[at].cut is not None or one.bound.offset is not None:
+                return one.walks[at].cut
+        return None
 
     def _walk(self, one: _Log, at: int, must: bool) -> None:
         """*must*: the cut may lie there. What is lost of the others will not be restored, and has no say."""
@@ -229,6 +238,15 @@ class Cutting:
             producers = {who for who, since_ms in torn.items() if latest_ms >= since_ms - SPREAD_MS}
             if producers and any(entry.producer_id in producers for entry in self._snapshot(one, at)):
                 yield at
+
+
+def _suspects(one: _Log) -> set[int]:
+    """Bases of the pieces to search for timestamps that their manifests lack (storage/hidden_timestamps.py)."""
+    until_ms = one.bound.until_ms
+    if until_ms is None:
+        return set()
+    # A restore has no deadline, so it does not rule out segments by their append time.
+    return set(remote_checks((replace(piece.segment, append_ms=until_ms) for piece in one.pieces), until_ms))
 
 
 def _may_reach(piece: Piece, bound: Bound) -> bool:

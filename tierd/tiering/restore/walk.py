@@ -6,6 +6,7 @@ from dataclasses import dataclass, field, replace
 from tierd.base.errors import CorruptFile
 from tierd.storage.batch import ControlType, parse_control
 from tierd.storage.header import BatchHeader
+from tierd.storage.hidden_timestamps import max_timestamp_of
 from tierd.storage.records import iter_records
 from tierd.storage.snapshot import ProducerEntry
 from tierd.tiering.batches import Batches
@@ -43,6 +44,8 @@ class Walk:
     """In log order."""
     open: dict[int, Transaction] = field(default_factory=dict)
     """By producer; at the end of the walk they are open still."""
+    has_hidden_timestamps: bool = False
+    """Whether a batch header lacked the max timestamp of its records."""
 
     def run(self, producers: Iterable[ProducerEntry], batches: Batches) -> "Walk":
         """*producers*: as they are where *batches* begin. Raises what *batches* raises."""
@@ -55,7 +58,8 @@ class Walk:
                     first=entry.txn_first_offset,
                     stop=None,
                 )
-        for position, header, batch in batches:
+        for position, stored, batch in batches:
+            header = self._with_max_timestamp(stored, batch) if stored.lacks_max_timestamp else stored
             if self.cut is None and self.bound.reached_by(header):
                 self.cut = self.bound.at(header)
                 self.places[self.cut] = position
@@ -69,6 +73,11 @@ class Walk:
     def transactions(self) -> Mapping[tuple[int, int], Transaction]:
         """By producer and first offset."""
         return {(one.producer_id, one.first): one for one in (*self.open.values(), *self.ended)}
+
+    def _with_max_timestamp(self, header: BatchHeader, batch: bytes | memoryview) -> BatchHeader:
+        corrected = replace(header, max_timestamp_ms=max_timestamp_of(header, lambda: batch))
+        self.has_hidden_timestamps |= corrected != header
+        return corrected
 
     def _begin(self, position: int, header: BatchHeader) -> None:
         self.places[header.base_offset] = position

@@ -29,7 +29,7 @@ from tierd.storage.indexcache import IndexCache
 from tierd.storage.inspection import list_log_directory
 from tierd.storage.loader import Checkpoints, LoadedLog, load_log
 from tierd.storage.log import Log
-from tierd.storage.metadata import encode_clean_shutdown
+from tierd.storage.metadata import ZOOKEEPER_VERSION, encode_clean_shutdown
 from tierd.storage.offset_files import OffsetFiles
 from tierd.storage.opening import Found, open_logs
 from tierd.storage.progress import Meter, OnProgress, no_progress
@@ -107,6 +107,8 @@ class LogDirectory:
         """What its logs share."""
         self.directory_id: Uuid
         self.cluster_id: str
+        self.zookeeper_mode = False
+        """Whether it was adopted from a ZooKeeper-mode broker, which must remain able to open it."""
 
     @classmethod
     def open(
@@ -157,6 +159,7 @@ class LogDirectory:
             assert meta.directory_id is not None
             assert meta.cluster_id is not None
             self.directory_id, self.cluster_id = meta.directory_id, meta.cluster_id
+            self.zookeeper_mode = meta.version == ZOOKEEPER_VERSION
         except BaseException:
             self.close(clean=False)
             raise

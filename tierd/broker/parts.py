@@ -91,7 +91,10 @@ class Parts:
 
         self.topic_ids = TopicIds(partitions)
         self.offsets = self._internal(OFFSETS_TOPIC, settings.offsets_topic_partitions)
-        self.coordinator = Coordinator(self.offsets, clock, limits=_group_limits(settings))
+        self._legacy_values = any(directory.zookeeper_mode for directory in partitions.directories)
+        self.coordinator = Coordinator(
+            self.offsets, clock, limits=_group_limits(settings), legacy_values=self._legacy_values
+        )
         self.consumer_groups = ConsumerGroups(self.coordinator, self.topic_ids)
         self.expiry = self._expiry()
         self.exports = () if files is None else self._exports(registry, files)
@@ -184,6 +187,7 @@ class Parts:
             limits=TransactionLimits(
                 max_timeout_ms=wanted.max_timeout_ms, unused_ms=wanted.unused_ms, memory_bytes=wanted.memory_bytes
             ),
+            legacy_values=self._legacy_values,
             broken=self.housekeeping.fail,
         )
 

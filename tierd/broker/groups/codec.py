@@ -69,11 +69,15 @@ def encode_group_key(group: str) -> bytes:
     return I16.pack(_GROUP_KEY) + string(group)
 
 
-def encode_commit(commit: Commit) -> bytes:
+def encode_commit(commit: Commit, *, legacy: bool = False) -> bytes:
+    """*legacy* selects version 3, which has no topic id. Kafka before 3.5 cannot load a later version."""
     if commit.expire_ms is not None:
         times = _I64.pack(commit.commit_ms) + _I64.pack(commit.expire_ms)
         return I16.pack(1) + _I64.pack(commit.offset) + string(commit.metadata) + times
     epoch = -1 if commit.leader_epoch is None else commit.leader_epoch
+    if legacy:
+        head = I16.pack(_COMPACT_FROM - 1) + _I64.pack(commit.offset) + I32.pack(epoch)
+        return head + string(commit.metadata) + _I64.pack(commit.commit_ms)
     tags = b"\0" if commit.topic_id is None else b"\1\0" + uvarint(ID_BYTES) + commit.topic_id.raw
     return b"".join(
         [

@@ -55,7 +55,11 @@ Row = tuple[bytes, bytes | None]
 class Coordinator:
     """Loop thread only."""
 
-    def __init__(self, offsets: OffsetsLog, clock: Clock, *, limits: GroupLimits | None = None) -> None:
+    def __init__(
+        self, offsets: OffsetsLog, clock: Clock, *, limits: GroupLimits | None = None, legacy_values: bool = False
+    ) -> None:
+        """*legacy_values*: write records that a ZooKeeper-mode Kafka can load."""
+        self._legacy_values = legacy_values
         self.limits = limits or GroupLimits()
         self._forget_again_ms = 0
         self.memory = GroupMemory(self.limits, self._forget_idle)
@@ -217,7 +221,7 @@ class Coordinator:
         growth_bytes = weight.growth_bytes(group_id, shard.commits.get(group_id), commits)
         self.memory.take(growth_bytes, group_id)
         try:
-            written_at = self.write(shard, commit_rows(group_id, commits), self.most_record_bytes)
+            written_at = self.write(shard, self.commit_rows(group_id, commits), self.most_record_bytes)
         except (NotReady, GroupTooLarge):
             self.memory.held_bytes -= growth_bytes
             raise
@@ -280,6 +284,12 @@ class Coordinator:
         for commit in (known, *shard.pending.drop(key)):
             self.memory.held_bytes -= 0 if commit is None else weight.commit_bytes(key.topic, commit)
 
+    def commit_rows(self, group_id: str, commits: Commits) -> list[Row]:
+        return [
+            (encode_commit_key(CommitKey(group_id, *place)), encode_commit(commit, legacy=self._legacy_values))
+            for place, commit in commits.items()
+        ]
+
     def _write_group(self, shard: Shard, group: Group, stored: StoredGroup, most_bytes: int | None = None) -> None:
         """Raises NotReady, GroupTooLarge."""
         group.changed_ms = now_ms = self._clock.now_ms()
@@ -338,12 +348,6 @@ class Coordinator:
             return
         group.armed_ms = wake_ms
         self._alarms.set(wake_ms, (shard, group))
-
-
-def commit_rows(group_id: str, commits: Commits) -> list[Row]:
-    return [
-        (encode_commit_key(CommitKey(group_id, *place)), encode_commit(commit)) for place, commit in commits.items()
-    ]
 
 
 def _answer(ticket: object, answer: Answer) -> None:

@@ -5,7 +5,7 @@ from dataclasses import replace
 from tierd.base.errors import TierdError
 from tierd.broker.groups import weight
 from tierd.broker.groups.codec import Commit, CommitKey
-from tierd.broker.groups.coordinator import Coordinator, commit_rows
+from tierd.broker.groups.coordinator import Coordinator
 from tierd.broker.groups.errors import NotReady
 from tierd.broker.groups.pending import holds
 from tierd.broker.groups.shard import Shard
@@ -31,7 +31,8 @@ class TransactionalOffsets:
         self._coordinator.memory.take(growth_bytes, group_id)
         try:
             most_bytes = self._coordinator.most_record_bytes
-            written_at = self._coordinator.write(shard, commit_rows(group_id, commits), most_bytes, producer)
+            rows = self._coordinator.commit_rows(group_id, commits)
+            written_at = self._coordinator.write(shard, rows, most_bytes, producer)
         except TierdError:
             self._coordinator.memory.held_bytes -= growth_bytes
             raise

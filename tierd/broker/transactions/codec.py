@@ -13,6 +13,7 @@ Strings of the key: i16 length and bytes. A value of null deletes. Other keys ar
 import struct
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from typing import Final
 
 from tierd.base.errors import CorruptFile
@@ -28,6 +29,7 @@ _I64: Final = struct.Struct(">q")
 _KEY: Final = 0
 _NEWEST: Final = 1
 _PREVIOUS_ID, _NEXT_ID, _CLIENT_VERSION = 0, 1, 2
+_NO_TAGS: Final = b"\0"
 
 
 def encode_key(transactional_id: str) -> bytes:
@@ -43,24 +45,33 @@ def decode_key(raw: bytes, where: str) -> str | None:
         raise CorruptFile(where, 0, f"key of a transaction: {error}") from error
 
 
-def encode_transaction(found: Transaction) -> bytes:
-    head = _HEAD.pack(_NEWEST, found.producer_id, found.producer_epoch, found.timeout_ms, found.state)
+def encode_transaction(found: Transaction, *, legacy: bool = False) -> bytes:
+    """*legacy* selects version 0 unless a tagged field is needed. Kafka before 3.5 cannot load a later version."""
+    if legacy and found.previous_producer_id == found.producer_id:
+        found = replace(found, previous_producer_id=None)  # it matters only after the producer id has changed
+    tags = _tags(found)
+    compact = not legacy or tags != _NO_TAGS
+    head = _HEAD.pack(_NEWEST if compact else 0, found.producer_id, found.producer_epoch, found.timeout_ms, found.state)
     started = -1 if found.started_ms is None else found.started_ms
     times = _TIMES.pack(found.changed_ms, started)
-    return head + _partitions(found) + times + _tags(found)
+    return head + _partitions(found, compact=compact) + times + (tags if compact else b"")
 
 
-def _partitions(found: Transaction) -> bytes:
+def _partitions(found: Transaction, *, compact: bool) -> bytes:
+    def length(count: int) -> bytes:
+        return uvarint(count + 1) if compact else I32.pack(count)
+
     if found.state is State.EMPTY:
-        return b"\0"
+        return length(-1)
     topics: defaultdict[str, list[int]] = defaultdict(list)
     for tp in sorted(found.partitions):
         topics[tp.topic].append(tp.partition)
+    encode_name, end = (compact_string, _NO_TAGS) if compact else (string, b"")
     rows = [
-        compact_string(topic) + uvarint(len(numbers) + 1) + b"".join(map(I32.pack, numbers)) + b"\0"
+        encode_name(topic) + length(len(numbers)) + b"".join(map(I32.pack, numbers)) + end
         for topic, numbers in topics.items()
     ]
-    return uvarint(len(rows) + 1) + b"".join(rows)
+    return length(len(rows)) + b"".join(rows)
 
 
 def _tags(found: Transaction) -> bytes:

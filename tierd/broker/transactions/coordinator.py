@@ -59,14 +59,23 @@ class Transactions:
         on_disk: Callable[[TopicPartition], bool],
         limits: Limits | None = None,
         broken: Callable[[BaseException], None],
+        legacy_values: bool = False,
     ) -> None:
         """*epoch* gives the coordinator's epoch, higher at each start; *on_disk* as in `Store`.
 
         *broken* hears of an error that nobody expected.
+
+        *legacy_values* selects record versions that a ZooKeeper-mode Kafka can load.
         """
         self.limits = limits or Limits()
         self._store = Store(
-            state, clock, memory_bytes=self.limits.memory_bytes, on_disk=on_disk, changed=self._heard, broken=broken
+            state,
+            clock,
+            memory_bytes=self.limits.memory_bytes,
+            on_disk=on_disk,
+            changed=self._heard,
+            broken=broken,
+            legacy_values=legacy_values,
         )
         self._markers = markers
         self._clock = clock

@@ -71,6 +71,7 @@ class Store:
         on_disk: Callable[[TopicPartition], bool],
         changed: Callable[[Entry, Transaction], None],
         broken: Callable[[BaseException], None],
+        legacy_values: bool = False,
     ) -> None:
         """*memory_bytes* is what clients may make all ids take, as `_weight` counts it.
 
@@ -84,6 +85,7 @@ class Store:
         self._held_bytes = 0
         self._memory_bytes = memory_bytes
         self._log = state
+        self._legacy_values = legacy_values
         self._clock = clock
         self._on_disk = on_disk
         self._tell = changed
@@ -189,7 +191,7 @@ class Store:
             if value is not old:
                 assert old is None or may_become(old.state, value.state), (old, value)
                 self._check_room(entry, value)
-                rows = [(entry.id, encode_transaction(value))]
+                rows = [(entry.id, encode_transaction(value, legacy=self._legacy_values))]
                 written = self._append(entry.partition, rows, durable=self._must_be_on_disk(value))
                 if written is not None:
                     await written

@@ -1,6 +1,6 @@
 """`tierd assign-ids`: gives topic ids to the partitions of an adopted directory that have none."""
 
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from dataclasses import asdict
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -10,14 +10,16 @@ import click
 from tierd.base.clock import SystemClock
 from tierd.base.errors import StartRefused
 from tierd.base.exits import Exit
+from tierd.broker.registry import Registry
 from tierd.cli.offline import check_there, registered
 from tierd.cli.places import dry_run_option, json_option, place_options
 from tierd.cli.screen import print_json
 from tierd.config.load import Options, load
-from tierd.config.model import OWN
+from tierd.config.model import OWN, Settings
 from tierd.config.state_files import REGISTRY
 from tierd.daemon.assign_ids import Assignment, IdOrigin, assign_topic_ids
-from tierd.daemon.remote_binding import with_stored_remote
+from tierd.daemon.remote_binding import is_bound, with_stored_remote
+from tierd.daemon.state import stored_remote
 from tierd.remote.failures import printable
 from tierd.remote.open import open_store
 from tierd.storage.dirlock import DirectoryLock
@@ -50,8 +52,8 @@ def assign_ids(
 ) -> int:
     """Write a topic id to every partition directory that has none, so that tierd can append to it and archive it.
 
-    Stop tierd and Kafka first. With a bucket, a topic that continues an imported or watched one gets the same id. The
-    command can be repeated after an interruption.
+    Stop tierd and Kafka first. With a bucket, a topic that continues an imported or watched one gets the same id, even
+    if Kafka has given it another one since. The command can be repeated after an interruption.
 
     Exit code 1 if a topic cannot be given an id; the other topics get theirs.
     """
@@ -63,11 +65,11 @@ def assign_ids(
     with ExitStack() as stack:
         for path in () if dry_run else settings.data_dirs:
             stack.callback(DirectoryLock(path).release)
-        rows, stored_url = registered(settings.state_dir / REGISTRY)
-        url = settings.remote.url or stored_url
-        if stored_url not in (None, url):
-            raise StartRefused(f"{settings.state_dir} uses the bucket {stored_url}, not {url}: omit --remote")
-        bucket = None if url is None else open_store(url, with_stored_remote(settings).remote, disk=disk, clock=clock)
+        rows, _ = registered(settings.state_dir / REGISTRY)
+        settings = with_stored_remote(settings)
+        _check_bucket(settings)
+        url = settings.remote.url
+        bucket = None if url is None else open_store(url, settings.remote, disk=disk, clock=clock)
         if bucket is not None:
             stack.callback(bucket.store.close)
         results = []
@@ -90,6 +92,15 @@ def assign_ids(
     else:
         click.echo(f"{len(results) - failed} topics {'would be given' if dry_run else 'were given'} an id")
     return Exit.FAILED if failed else Exit.DONE
+
+
+def _check_bucket(settings: Settings) -> None:
+    """Raise StartRefused if the state directory is bound to another bucket."""
+    if (path := settings.state_dir / REGISTRY).exists():
+        with closing(Registry.open(path)) as registry:
+            stored = stored_remote(registry)
+            if stored not in (None, settings.remote.url) and is_bound(registry, settings):
+                raise StartRefused(f"{settings.state_dir} uses {stored}, not {settings.remote.url}: omit --remote")
 
 
 def _show(result: Assignment) -> None:

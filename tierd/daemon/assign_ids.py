@@ -15,6 +15,7 @@ from tierd.base.ids import Uuid
 from tierd.config.resolve import is_internal
 from tierd.config.topic_names import KRAFT_LOG
 from tierd.remote.open import Bucket
+from tierd.remote.topic_ids import read_topic_ids
 from tierd.storage.identity import generate_id, kafka_cluster_id, topic_id_of
 from tierd.storage.inspection import list_log_directory
 from tierd.storage.metadata import encode_partition_metadata
@@ -35,7 +36,7 @@ class IdOrigin(StrEnum):
 class Assignment:
     topic: str
     partitions: tuple[int, ...]
-    """Those without an id."""
+    """Those that get the id."""
     topic_id: Uuid | None = None
     """None after an error, and for a new id in a dry run."""
     origin: IdOrigin | None = None
@@ -45,9 +46,8 @@ class Assignment:
 
 @dataclass(slots=True)
 class _Topic:
-    without_id: dict[int, Path] = field(default_factory=dict)
-    ids: set[Uuid] = field(default_factory=set)
-    seen: dict[int, Path] = field(default_factory=dict)
+    directories: dict[int, Path] = field(default_factory=dict)
+    ids: dict[int, Uuid | None] = field(default_factory=dict)
     duplicate: str | None = None
 
 
@@ -61,45 +61,71 @@ def assign_topic_ids(
     wanted: Callable[[str], bool] = lambda topic: True,
     dry_run: bool = False,
 ) -> Iterator[Assignment]:
-    """Yield one result for each topic with partitions that have no id. Raises RemoteUnavailable, DiskFull, OSError."""
-    cluster_id = next(filter(None, map(kafka_cluster_id, data_dirs)), None)
-
-    def resolve(name: str, directories: Mapping[int, Path]) -> TopicIdResolution:
-        if bucket is None:
-            return TopicIdResolution(generate_id(), is_new=True)
-        return resolve_topic_id(bucket, name, directories, now_ms=now_ms, cluster_id=cluster_id, dry_run=dry_run)
-
+    """Yield one result for each topic whose directories need an id. Raises RemoteUnavailable, DiskFull, OSError."""
+    chooser = _IdChooser(bucket, next(filter(None, map(kafka_cluster_id, data_dirs)), None), now_ms, dry_run)
     for name, topic in sorted(_find_topics(data_dirs).items()):
-        if not topic.without_id or not wanted(name):
+        result = chooser.choose(name, topic, registered.get(name)) if wanted(name) else None
+        if result is None or not result.partitions:
             continue
-        result = _choose_id(name, topic, registered.get(name), resolve)
         if dry_run and result.origin is IdOrigin.NEW:
             result = replace(result, topic_id=None)
         if result.topic_id is not None and not dry_run:
-            for directory in topic.without_id.values():
-                publish(disk, directory / PARTITION_METADATA, encode_partition_metadata(result.topic_id))
+            for number in result.partitions:
+                path = topic.directories[number] / PARTITION_METADATA
+                publish(disk, path, encode_partition_metadata(result.topic_id))
         yield result
 
 
-def _choose_id(
-    name: str, topic: _Topic, registered: Uuid | None, resolve: Callable[[str, Mapping[int, Path]], TopicIdResolution]
-) -> Assignment:
-    result = Assignment(topic=name, partitions=tuple(sorted(topic.without_id)))
-    known = topic.ids | ({registered} if registered else set())
-    if topic.duplicate is not None:
-        return replace(result, error=topic.duplicate)
-    if len(known) > 1:
-        ids = ", ".join(sorted(map(str, known)))
-        return replace(result, error=f"the topic has several ids ({ids}); move the outdated directories away")
-    if known:
+@dataclass(frozen=True, slots=True)
+class _IdChooser:
+    bucket: Bucket | None
+    cluster_id: str | None
+    now_ms: int
+    dry_run: bool
+
+    def choose(self, name: str, topic: _Topic, registered: Uuid | None) -> Assignment:
+        result = Assignment(topic=name, partitions=tuple(n for n in sorted(topic.ids) if topic.ids[n] is None))
+        known = set(filter(None, (*topic.ids.values(), registered)))
+        if topic.duplicate is not None:
+            return replace(result, error=topic.duplicate)
+        try:
+            if known and registered is None and (assigned := self._earlier_id(name, topic, known)):
+                partitions = tuple(n for n in sorted(topic.ids) if topic.ids[n] != assigned)
+                return replace(result, partitions=partitions, topic_id=assigned, origin=IdOrigin.BUCKET)
+            found = None if known else self._resolve(name, topic, None)
+        except CorruptFile as error:
+            return replace(result, partitions=tuple(sorted(topic.ids)), error=str(error))
+        if found is not None:
+            warning = f"it does not continue the archived topic because {found.reason}" if found.reason else None
+            origin = IdOrigin.NEW if found.is_new else IdOrigin.BUCKET
+            return replace(result, topic_id=found.topic_id, origin=origin, warning=warning)
+        if len(known) > 1:
+            ids = ", ".join(sorted(map(str, known)))
+            return replace(result, error=f"the topic has several ids ({ids}); move the outdated directories away")
         return replace(result, topic_id=known.pop(), origin=IdOrigin.REGISTRY if registered else IdOrigin.PARTITIONS)
-    try:
-        found = resolve(name, topic.without_id)
-    except CorruptFile as error:
-        return replace(result, error=str(error))
-    warning = f"it does not continue the archived topic because {found.reason}" if found.reason else None
-    origin = IdOrigin.NEW if found.is_new else IdOrigin.BUCKET
-    return replace(result, topic_id=found.topic_id, origin=origin, warning=warning)
+
+    def _earlier_id(self, name: str, topic: _Topic, known: set[Uuid]) -> Uuid | None:
+        """The id under which the topic was archived before Kafka gave it one. An interrupted run leaves both."""
+        histories = read_topic_ids(self.bucket.store, self.bucket.keys, name)[0].histories if self.bucket else ()
+        kafka_ids = known - {history.topic_id for history in histories}
+        if not histories or len(kafka_ids) != 1:
+            return None
+        (kafka_id,) = kafka_ids
+        topic_id = self._resolve(name, topic, kafka_id).topic_id
+        return topic_id if topic_id != kafka_id and known <= {topic_id, kafka_id} else None
+
+    def _resolve(self, name: str, topic: _Topic, kafka_topic_id: Uuid | None) -> TopicIdResolution:
+        if self.bucket is None:
+            return TopicIdResolution(generate_id(), is_new=True)
+        return resolve_topic_id(
+            self.bucket,
+            name,
+            topic.directories,
+            now_ms=self.now_ms,
+            cluster_id=self.cluster_id,
+            kafka_topic_id=kafka_topic_id,
+            dry_run=self.dry_run,
+        )
 
 
 def _find_topics(data_dirs: Sequence[Path]) -> dict[str, _Topic]:
@@ -110,10 +136,7 @@ def _find_topics(data_dirs: Sequence[Path]) -> dict[str, _Topic]:
             if is_internal(name.topic) or name.topic == KRAFT_LOG:
                 continue
             topic = topics.setdefault(name.topic, _Topic())
-            if (other := topic.seen.setdefault(name.partition, directory)) != directory:
+            if (other := topic.directories.setdefault(name.partition, directory)) != directory:
                 topic.duplicate = f"{other} and {directory} are the same partition; move the outdated one away"
-            if (topic_id := topic_id_of(directory)) is None:
-                topic.without_id[name.partition] = directory
-            else:
-                topic.ids.add(topic_id)
+            topic.ids[name.partition] = topic_id_of(directory)
     return topics

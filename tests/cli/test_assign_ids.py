@@ -1,0 +1,140 @@
+"""Adopted directories without topic ids, and `tierd assign-ids`."""
+
+import json
+import logging
+from functools import partial
+
+import pytest
+
+from broker.client import Client
+from broker.running import running
+from broker.test_unidentified import commit, committed
+from kit import daemon
+from kit.archived import tree
+from kit.cli import tierd
+from kit.clock import FakeClock
+from kit.log_dirs import CLUSTER_ID, Importing, expected, v2, write_partition
+from tierd.config.model import Remote
+from tierd.daemon import assign_ids
+from tierd.daemon.topic_ids import of_bucket, of_catalog
+from tierd.storage.disk import PosixDisk
+from tierd.storage.identity import topic_id_of
+from tierd.wire.api import ApiKey
+
+
+@pytest.fixture
+def place(capsys, tmp_path):
+    made = Importing(capsys, tmp_path)
+    for name in ("t-0", "t-1"):
+        write_partition(made.source, name, [0, 10, 20, 30], with_id=False)
+    return made
+
+
+def assign(place, *options):
+    ended = tierd(place.capsys, "assign-ids", "--data", place.source, "--json", *options)
+    return ended.code, json.loads(ended.out)["topics"]
+
+
+def ids(place):
+    return {str(topic_id_of(place.source / name)) for name in ("t-0", "t-1")}
+
+
+def test_id_of_an_imported_history_is_reused(place):
+    assert place.run()[0] == 0
+    before = tree(place.root)
+    code, (planned,) = assign(place, "--remote", place.remote, "--dry-run")
+    assert (code, tree(place.root)) == (0, before)
+    assert assign(place, "--remote", place.remote) == (0, [planned])
+    assert (planned["origin"], planned["partitions"], ids(place)) == ("bucket", [0, 1], {planned["topic_id"]})
+    assert (place.bucket / f"t-{planned['topic_id']}").is_dir()
+    assert assign(place, "--remote", place.remote) == (0, [])
+
+
+def test_id_that_kafka_added_later_gives_way_to_the_archived_one(place):
+    assert place.run()[0] == 0
+    for names in (("t-0", "t-1"), ("t-1",)):  # the second time, as after an interruption
+        for name in names:
+            write_partition(place.source, name, [0, 10, 20, 30])
+        code, (result,) = assign(place, "--remote", place.remote)
+        assert (code, len(result["partitions"]), ids(place)) == (0, len(names), {result["topic_id"]})
+        assert (place.bucket / f"t-{result['topic_id']}").is_dir()
+
+
+def test_other_records_get_a_new_id_and_are_never_matched_by_name(place):
+    assert place.run()[0] == 0
+    assert list(of_bucket(Remote(url=place.remote), PosixDisk(), FakeClock())("t")) == []
+    assert list(of_catalog(place.state / "catalog.sqlite")("t")) == []
+    for name in ("t-0", "t-1"):
+        write_partition(place.source, name, [0, 30], partial(v2, content="other"), with_id=False)
+    code, (result,) = assign(place, "--remote", place.remote)
+    assert (code, result["origin"], "does not continue" in result["warning"]) == (0, "new", True)
+    assert not (place.bucket / f"t-{result['topic_id']}").exists()
+
+
+@pytest.mark.parametrize("written", [0, 1])
+def test_interrupted_run_is_finished_with_the_same_id(place, monkeypatch, written):
+    publish, calls = assign_ids.publish, []
+
+    def crash(*arguments):
+        if len(calls) == written:
+            raise OSError("power failure")
+        calls.append(publish(*arguments))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(assign_ids, "publish", crash)
+        assert tierd(place.capsys, "assign-ids", "--data", place.source, "--remote", place.remote).code == 1
+    assert assign(place, "--remote", place.remote)[0] == 0
+    (history,) = json.loads((place.bucket / "tierd" / "ids" / "t.json").read_bytes())["histories"]
+    assert ids(place) == {history["topic_id"]}
+
+
+def test_duplicate_partition_is_refused_and_other_topics_proceed(place):
+    write_partition(place.root / "second", "t-1", [0, 10], with_id=False)
+    other = write_partition(place.root / "second", "u-0", [0, 10], with_id=False)
+    code, (refused, done) = assign(place, "--data", place.root / "second", "--state", place.state)
+    assert (code, "same partition" in refused["error"], ids(place)) == (1, True, {"None"})
+    assert str(topic_id_of(other)) == done["topic_id"]
+
+
+def test_groups_work_without_an_id_of_the_offsets_topic(tmp_path, caplog):
+    data = tmp_path / "data"
+    write_partition(data, "t-0", [0, 10], with_id=False)
+    for number in (0, 2):
+        write_partition(data, f"__consumer_offsets-{number}", [0, 0], with_id=False)
+    with running(tmp_path) as broker, Client(broker.address) as client:
+        assert commit(client, 4) == 0
+    errors = [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
+    assert (len(errors), "tierd assign-ids" in errors[0]) == (1, True)
+    with running(tmp_path) as broker, Client(broker.address) as client:
+        assert committed(client) == 4
+    assert list(data.glob("*/partition.metadata")) == []
+
+    for number in (0, 1, 2):  # as Kafka does after an upgrade
+        (data / f"__consumer_offsets-{number}" / "partition.metadata").write_text(f"version: 0\ntopic_id: {CLUSTER_ID}")
+    with running(tmp_path) as broker, Client(broker.address) as client:
+        assert committed(client) == 4
+
+
+@pytest.mark.e2e
+def test_zookeeper_directory_is_archived_after_assign_ids(place):
+    meta = f"version=0\r\nbroker.id=1001\r\ncluster.id={CLUSTER_ID}\r\n".encode()
+    (place.source / "meta.properties").write_bytes(meta)
+    place.bucket.mkdir()
+    run = partial(tierd, place.capsys)
+    assert "tierd assign-ids" in run("status", "--data", place.source).out
+    with daemon.running(place.source, place.remote) as server:
+        ended = run("copy", "--wait", "--data", place.source)
+        assert (ended.code, "tierd assign-ids" in ended.out + ended.err) == (3, True)
+        assert "tierd assign-ids" in server.status()["problems"][0]["detail"]
+        assert run("assign-ids", "--data", place.source).code == 4
+        assert server.stop() == 0
+        assert assign(place)[0] == 0
+        server.start()
+        host, _, port = server.address.rpartition(":")
+        with Client((host, int(port))) as client:
+            cluster = client.call(ApiKey.METADATA, 12, topics=[], allow_auto_topic_creation=False)
+            assert (cluster.cluster_id, cluster.controller_id) == (CLUSTER_ID, 1001)
+            assert client.produce("t", v2([0], content="new")).base_offset == 30
+        assert run("copy", "--wait", "--roll", "--data", place.source).code == 0
+    assert place.restored() == {"t-0": [*expected(range(30)), (30, b"new0")], "t-1": expected(range(30))}
+    assert (place.source / "meta.properties").read_bytes() == meta

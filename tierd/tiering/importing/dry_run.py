@@ -39,7 +39,10 @@ def plan_import(
             if catalog is not None and topic_id is not None:
                 archived = read_archived_log(catalog, PartitionId(topic_id, partition.name.partition))
             try:
-                _plan(partition, archived, disk, report)
+                try:
+                    _plan(partition, archived, disk, report)
+                except FileNotFoundError:  # a running broker has renamed or deleted a file
+                    _plan(partition, archived, disk, report)
             except (CorruptFile, OSError) as error:
                 report.errors.append(Notice(partition.name, str(error)))
     return report

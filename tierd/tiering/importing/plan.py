@@ -49,6 +49,10 @@ class PartitionPlan:
     """Why records are missing from the archive even after the uploads."""
     deferred: list[str] = field(default_factory=list)
     """Why closed segments are left for a later import."""
+    lost: list[Span] = field(default_factory=list)
+    """Offsets that the source is proven to have lost, and that the archive does not have."""
+    intact: list[Span] = field(default_factory=list)
+    """Offsets of which the archive has every record after the uploads, unless compaction removed it."""
     blocked_by_transaction: bool = False
     warnings: list[str] = field(default_factory=list)
 
@@ -69,6 +73,7 @@ def plan_partition(
         (*_additions(segments, archived, plan.log_start), *_replacements(segments, archived, plan.log_start)),
         key=lambda upload: upload.start,
     )
+    plan.intact = [*archived.spans(dense=True), *((segment.base, segment.extent.next_offset) for segment in segments)]
     _report_holes(partition, log, archived, plan)
     return plan
 
@@ -163,13 +168,13 @@ def _report_holes(partition: SourcePartition, log: SourceLog, archived: Archived
         for start, stop in uncovered(dense, max(hole.start, plan.log_start), hole.stop):
             if hole.evidence is not None:
                 plan.errors.append(f"offsets {start} to {stop - 1} are missing from the source: {hole.evidence}")
-                present.append((start, stop))
+                plan.lost.append((start, stop))
             elif not compacted:
                 plan.warnings.append(
                     f"the source has no records at offsets {start} to {stop - 1}; that is normal for a compacted topic"
                 )
     if archived.segments:
-        for start, stop in uncovered(present, plan.log_start, archived.segments[-1].remote.next_base):
+        for start, stop in uncovered([*present, *plan.lost], plan.log_start, archived.segments[-1].remote.next_base):
             plan.errors.append(
                 f"offsets {start} to {stop - 1} are missing from the bucket, and this source cannot supply them;"
                 " import a replica that has them"

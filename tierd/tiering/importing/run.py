@@ -9,7 +9,7 @@ import asyncio
 import shutil
 from collections.abc import Awaitable, Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
@@ -20,6 +20,7 @@ from tierd.base.clock import Clock
 from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.ids import PartitionId, Uuid
+from tierd.base.spans import runs, uncovered
 from tierd.remote.errors import ClaimLost
 from tierd.remote.failures import BUCKET_ERRORS, is_permanent
 from tierd.remote.heads import Head
@@ -50,11 +51,21 @@ _ATTEMPTS = 3
 _PROGRESS_S = 0.2
 
 
+@dataclass(slots=True)
 class _ImportState(TierState):
+    completed: dict[PartitionId, PartitionPlan] = field(default_factory=dict)
+
     def checked_head(self, part: PartitionId, old: Head | None, new: Head) -> Head:
-        """Unlike a daemon, an import can lower the log start."""
-        row = self.catalog.partition(part)
-        return new if row is None or row.log_start is None else replace(new, log_start=row.log_start)
+        """Unlike a daemon, an import can lower the log start and recover offsets that were recorded as lost."""
+        row, plan = self.catalog.partition(part), self.completed.get(part)
+        if row is not None and row.log_start is not None:
+            new = replace(new, log_start=row.log_start)
+        if plan is not None:
+            lost = (
+                span for start, stop in runs((*new.lost, *plan.lost)) for span in uncovered(plan.intact, start, stop)
+            )
+            new = replace(new, lost=tuple(lost))
+        return new
 
 
 async def run_import(
@@ -89,6 +100,7 @@ class _Importer:
     def __init__(self, tierer: Tierer, disk: Disk, report: ImportReport) -> None:
         self.report = report
         self._tierer = tierer
+        assert isinstance(tierer.state, _ImportState)
         self._state = tierer.state
         self._catalog = tierer.state.catalog
         self._disk = disk
@@ -217,6 +229,8 @@ class _Importer:
             del pending[0]
         if partition.cleanup_policy == "delete" and not plan.errors:
             self._report_sparse_segments(view.id, plan)
+        self._state.completed[view.id] = replace(plan, uploads=[], intact=runs(plan.intact))
+        self._catalog.touch_head(view.id)
         self.report.add_plan(partition.name, log, plan)
 
     def _check_archived(self, part: PartitionId) -> ArchivedLog:

@@ -140,11 +140,6 @@ def data_dirs_of(settings: Settings) -> tuple[Path, ...]:
     return (settings.state_dir.with_suffix(""),)  # the place that the default state directory belongs to
 
 
-def stored_url(settings: Settings) -> str | None:
-    """The bucket that a state directory belongs to; None when it knows of none."""
-    return registered(settings.state_dir / REGISTRY)[1]
-
-
 def archived(catalog: Catalog) -> list[TopicRow]:
     """The topics of an archive, which no registry has: as many partitions as its catalog knows, names as it serves
     them."""

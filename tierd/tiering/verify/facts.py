@@ -102,6 +102,7 @@ def judge(facts: PartitionFacts) -> Judged:
     findings = (
         *_missing(counting, start or 0),
         *_holes(counting, start, copied_to, behind=head is not None),
+        *_lost_after(head, copied_to or start or 0),
         *_epochs(counting),
         *_unread(facts, counting, start, copied_to),
     )
@@ -128,6 +129,15 @@ def _holes(counting: Sequence[Seen], start: int | None, stop: int | None, *, beh
             reason = "no segment has these offsets; they may be empty: the head is behind what is copied"
             yield Finding(Verdict.WARNING, at, base, reason)
         at = max(at, next_base)
+
+
+def _lost_after(head: Head | None, end: int) -> Iterator[Finding]:
+    """An import can find a loss right after the last record that it archives."""
+    for start, stop in head.lost if head is not None else ():
+        if stop > end:
+            yield Finding(
+                Verdict.FAILURE, max(start, end), stop, "the source had lost these offsets before it was copied"
+            )
 
 
 def _end(stop: int) -> tuple[int, int, bool]:

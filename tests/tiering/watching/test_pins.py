@@ -136,7 +136,7 @@ def cut_off(watched: Watched, base: int) -> None:
     path = watched.directory / log_file(base)
     with path.open("r+b") as file:
         file.truncate(path.stat().st_size // 2)
-    (watched.directory / "recovery-point-offset-checkpoint").unlink(missing_ok=True)
+    (watched.log_dir / "recovery-point-offset-checkpoint").unlink(missing_ok=True)
     (watched.log_dir / ".kafka_cleanshutdown").unlink(missing_ok=True)
 
 

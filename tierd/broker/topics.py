@@ -228,13 +228,14 @@ class Topics:
             log.info("settings changed", extra={"topic": topic.name, "config": checked})
 
     def _refuse_untiering(self, topic: Topic, config: Mapping[str, str]) -> None:
-        """Switching tiering off would leave what is only in the bucket unreadable; Kafka refuses likewise."""
+        """Disabling tiering would make the records that are only in the bucket unreadable."""
         now = self._partitions.defaults.resolve(topic.name, config, adopted=topic.row.adopted)
         if topic.settings.remote_storage_enable and not now.remote_storage_enable:
             raise TopicRefused(
                 ErrorCode.INVALID_CONFIG,
-                "Invalid value false for configuration remote.storage.enable: the topic is tiered, and what lies only "
-                "in the bucket would be lost. Set remote.log.copy.disable=true to copy no more, or delete the topic.",
+                "Invalid value false for configuration remote.storage.enable: tiering cannot be disabled on a tiered "
+                "topic, not even with remote.log.delete.on.disable=true, because its remote data would become "
+                "unreadable. Set remote.log.copy.disable=true to stop uploads, or delete the topic.",
             )
 
     def _tell(self, topic: Topic) -> None:

@@ -93,7 +93,7 @@ class Export:
 
 @dataclass(frozen=True, slots=True)
 class Unreadable:
-    """A segment of which the manifest went, or broke, since the bucket was looked at: it has no records."""
+    """A segment that is left out: its manifest is missing or corrupt, or Kafka would reject it."""
 
     key: str
     reason: str
@@ -191,9 +191,13 @@ def make_values(
 
 def _read(bucket: Bucket, segment: RemoteSegment) -> Manifest | Unreadable:
     try:
-        return parse_manifest(bucket.store.get(segment.manifest_key), segment.manifest_key)
+        manifest = parse_manifest(bucket.store.get(segment.manifest_key), segment.manifest_key)
     except (NotFound, CorruptFile) as error:
         return Unreadable(segment.manifest_key, str(error))
+    if not manifest.epochs:  # Kafka's RemoteLogSegmentMetadata cannot be constructed without one
+        reason = "the segment has message format v0 or v1, and Kafka cannot tier it without leader epochs"
+        return Unreadable(segment.manifest_key, f"{reason}; use `tierd restore` for this topic")
+    return manifest
 
 
 def batches(values: Sequence[bytes], now_ms: int) -> list[bytes]:

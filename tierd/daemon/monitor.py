@@ -18,7 +18,7 @@ from tierd.tiering import verb_messages as m
 from tierd.tiering.link import TierLink
 from tierd.tiering.usage import UsageRow
 from tierd.web.health import Health, HealthState
-from tierd.web.metrics import Sample, broker_samples, duration_samples, partition_samples
+from tierd.web.metrics import Sample, broker_samples, partition_samples
 from tierd.wire.api import ApiKey
 
 _NAMED = 5
@@ -153,7 +153,8 @@ class Monitor:
             yield Sample("tierd_directory_offline", int(not home.online), label)
             yield Sample("tierd_disk_free_bytes", None if space is None else space[1], label)
             if (slow := self._broker.parts.slow_disks).on:
-                yield from duration_samples("tierd_disk_pause", slow.pause_of(home), label)
+                yield Sample("tierd_disk_pause_seconds", slow.pause_of(home) / 1000, label)
+                yield Sample("tierd_disk_pause_milliseconds", slow.pause_of(home), label)
         yield Sample("tierd_moves", len(list(self._broker.moves)))
 
     def _failure_samples(self, failures: Sequence[Failure]) -> Iterator[Sample]:
@@ -172,8 +173,10 @@ class Monitor:
         return [
             *(Sample("tierd_claim", int(self._link.claim.state is state), (str(state),)) for state in ClaimState),
             Sample("tierd_tierer_up", int(self._link.ready and self._link.heart.silence is None)),
-            *duration_samples("tierd_tierer_silent", self._link.heart.silent_ms),
-            *duration_samples("tierd_bucket_silent", self._link.heart.bucket_silent_ms),
+            Sample("tierd_tierer_silent_seconds", self._link.heart.silent_ms / 1000),
+            Sample("tierd_tierer_silent_milliseconds", self._link.heart.silent_ms),
+            Sample("tierd_bucket_silent_seconds", self._link.heart.bucket_silent_ms / 1000),
+            Sample("tierd_bucket_silent_milliseconds", self._link.heart.bucket_silent_ms),
             Sample("tierd_tierer_starts", 1 + self._link.restarts),
             Sample("tierd_copies_paused", int(self._link.heart.paused)),
             Sample("tierd_pinned_bytes", self._link.heart.pinned_bytes),

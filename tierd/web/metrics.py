@@ -29,7 +29,7 @@ class MetricRule:
 
 
 def _duration(stem: str, doc: str, labels: tuple[str, ...] = ()) -> tuple[MetricRule, MetricRule]:
-    """A gauge in seconds and its deprecated counterpart in milliseconds. `duration_samples` yields both."""
+    """A gauge in seconds and its deprecated counterpart in milliseconds."""
     return (
         MetricRule(f"{stem}_seconds", Kind.GAUGE, doc, labels),
         MetricRule(f"{stem}_milliseconds", Kind.GAUGE, f"Deprecated: use `{stem}_seconds`.", labels),
@@ -158,10 +158,6 @@ def render(samples: Iterable[Sample]) -> bytes:
     return generate_latest(registry)
 
 
-def duration_samples(stem: str, value_ms: float, labels: tuple[str, ...] = ()) -> tuple[Sample, Sample]:
-    return Sample(f"{stem}_seconds", value_ms / 1000, labels), Sample(f"{stem}_milliseconds", value_ms, labels)
-
-
 def partition_samples(row: Mapping[str, object]) -> Iterator[Sample]:
     """The samples of one row of `tierd status --json`."""
     labels = (str(row["topic"]), str(row["partition"]))
@@ -178,7 +174,8 @@ def partition_samples(row: Mapping[str, object]) -> Iterator[Sample]:
             yield Sample(name, value, labels)
     oldest_ms = row.get("oldest_uncopied_ms")
     if isinstance(oldest_ms, int):
-        yield from duration_samples("tierd_oldest_uncopied", oldest_ms, labels)
+        yield Sample("tierd_oldest_uncopied_seconds", oldest_ms / 1000, labels)
+        yield Sample("tierd_oldest_uncopied_milliseconds", oldest_ms, labels)
     gaps = row.get("gaps")
     if isinstance(gaps, list):
         yield Sample("tierd_lost_offsets", sum(stop - start for start, stop in gaps), labels)

@@ -45,7 +45,9 @@ _THROTTLED = frozenset({"SlowDown", "ServiceUnavailable", "Throttling", "Throttl
 _DAMAGED = frozenset(
     {"BadDigest", "IncompleteBody", "InvalidDigest", "XAmzContentChecksumMismatch", "XAmzContentSHA256Mismatch"}
 )
-_LATER = frozenset({"RequestTimeout", "ConditionalRequestConflict", "OperationAborted", "InternalError"})
+_LATER = frozenset(
+    {"RequestTimeout", "ConditionalRequestConflict", "ConcurrentModification", "OperationAborted", "InternalError"}
+)
 _LATER_STATUSES = frozenset({408, 421, 425, 499})
 """Transient client errors of HTTP itself, which proxies send."""
 _FULL = frozenset({"XMinioStorageFull", "InsufficientCapacity", "InsufficientStorage"})

@@ -157,20 +157,22 @@ class TestObjectStore:
         assert store.get("claim") == b"run %d" % winners[0]
 
     def test_no_swap_is_lost(self, store: ObjectStore) -> None:
-        put(store, "count", b"0")
+        """Each racer writes distinct bytes. Ceph RGW answers 500 to the loser of a race, and a retry that finds its
+        own bytes counts as a success."""
+        put(store, "list", b"")
 
-        def increment(number: int) -> int:
+        def append(number: int) -> int:
             for _ in range(200):
-                info, body = store.get_with_info("count")
+                info, body = store.get_with_info("list")
                 try:
-                    put(store, "count", b"%d" % (int(body) + 1), if_match=info.etag)
+                    put(store, "list", body + bytes([number]), if_match=info.etag)
                 except PreconditionFailed:
                     continue
                 return number
             raise AssertionError("never got through")
 
-        race(RACERS, increment)
-        assert store.get("count") == b"%d" % RACERS
+        race(RACERS, append)
+        assert sorted(store.get("list")) == list(range(RACERS))
 
     def test_reading_an_object_that_changed(self, store: ObjectStore) -> None:
         old = put(store, "k", b"0123456789")

@@ -294,6 +294,8 @@ def answer(status: int, code: str, message: str = "m") -> ClientError:
         (answer(412, "PreconditionFailed"), PreconditionFailed),
         (answer(412, "412"), PreconditionFailed),
         (answer(409, "ConditionalRequestConflict"), RemoteUnavailable),
+        (answer(409, "ConcurrentModification"), RemoteUnavailable),
+        (answer(408, "408"), RemoteUnavailable),
         (answer(403, "AccessDenied"), AccessRefused),
         (answer(403, "403"), AccessRefused),
         (answer(400, "ExpiredToken"), AccessRefused),

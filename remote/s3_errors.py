@@ -73,9 +73,8 @@ def mapped(key: str, error: Exception) -> TierdError:
         return AccessRefused(f"{key}: {text}")
     if isinstance(error, boto.ParamValidationError):
         return RequestRefused(key, "ParamValidation", text)
-    return RemoteUnavailable(
-        f"{key}: {text}" if isinstance(error, MAPPED) else f"{key}: {type(error).__name__}: {text}"
-    )
+    cause = text if isinstance(error, MAPPED) else f"{type(error).__name__}: {text}"
+    return RemoteUnavailable(f"{key}: the request to the bucket failed: {cause}")
 
 
 def is_transient(code: str) -> bool:

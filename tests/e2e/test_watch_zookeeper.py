@@ -13,7 +13,9 @@ from kit.tiers import delete, http, until
 from kit.watch_kafka import WAIT_S, TopicWriter, read_to_end, running_watcher, without_active
 from tierd.remote.archive_id import read_archive
 from tierd.remote.topic_ids import read_topic_ids
+from tierd.storage.header import MAGIC_AT
 from tierd.storage.metadata import parse_meta_properties
+from tierd.storage.names import log_file
 
 pytestmark = [pytest.mark.e2e, pytest.mark.kafka, pytest.mark.timeout(900)]
 
@@ -93,9 +95,10 @@ def test_history_of_a_topic_name(broker, remotely, tmp_path):
         broker.configure()
         broker.start()
         third = fill(writer, "upgraded")
+        fill(TopicWriter(broker.address, "modern", 2), "has an id from the start")
         assert (broker.data / "t-0" / "partition.metadata").exists()
         until("it is archived", lambda: watcher.verb("copy", "--wait", expect=None).returncode == 0, timeout_s=WAIT_S)
-        assert list_ids(remotely) == ids
+        assert (list_ids(remotely), list_ids(remotely, "modern")) == (ids, [])
         assert read_to_end(watcher.address, "t", 2) == third
 
     trial.verify(remotely)
@@ -193,6 +196,29 @@ def test_unusable_directories_are_reported(remotely, tmp_path):
             (watched / "partition.metadata").write_text("version: 7")
             (watched / "changed").touch()
             assert f"cannot read {watched}" in copy()[watched.name]
+
+
+@pytest.mark.full
+def test_unusual_closed_segments(broker, remotely, tmp_path):
+    topics = ("preallocated", "truncated", "unknown")
+    records = {topic: fill(TopicWriter(broker.address, topic, 2), topic, partitions=(0,)) for topic in topics}
+    preallocated, truncated, unknown = (broker.data / f"{topic}-0" / log_file(20) for topic in topics)
+    preallocated.write_bytes(preallocated.read_bytes() + bytes(4096))
+    truncated.write_bytes(b"")
+    unknown.write_bytes(unknown.read_bytes()[:MAGIC_AT] + b"\3" + unknown.read_bytes()[MAGIC_AT + 1 :])
+    with running_watcher(broker, tmp_path / "watch", remotely) as watcher:
+        assert watcher.verb("copy", "--wait", expect=None).returncode != 0
+        failures = {failure["where"]: failure["error"] for failure in watcher.status()["failures"]}
+        assert failures.keys() == {"truncated-0", "unknown-0"}
+        assert "offsets 20 to 39" in failures["truncated-0"]
+        assert "unknown message format v3" in failures["unknown-0"]
+
+        def is_loss_verified():
+            return "truncated-0: FAILURE: offsets 20 to 39" in watcher.verb("verify", expect=None).stdout
+
+        until("verify reports the loss", is_loss_verified, timeout_s=WAIT_S)
+    with trial.archive(tmp_path, remotely) as archive:
+        assert read_to_end(archive.address, "preallocated", 2) == without_active(records["preallocated"])
 
 
 def without_last_offset(records):

@@ -87,7 +87,12 @@ class UnarchivedPartitions:
     def _check_led(self, replica: Replica) -> _Finding | None:
         if (blocker := self.leading.blockers.get(replica.id)) is not None:
             return _Finding(replica.name, blocker.reason, blocker.is_transient)
-        if replica.id in self.leading.state.views or self.keeping.pins.stock(replica.id) is None:
+        view = self.leading.state.views.get(replica.id)
+        if view is not None and view.lost:
+            offsets = ", ".join(f"{start} to {stop - 1}" for start, stop in view.lost)
+            reason = f"offsets {offsets} are missing from {replica.directory}, although its indexes mention them"
+            return _Finding(replica.name, reason, is_transient=False)
+        if view is not None or self.keeping.pins.stock(replica.id) is None:
             return None
         if not self.leading.state.held:
             return None  # reported once for the whole bucket

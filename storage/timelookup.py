@@ -13,7 +13,7 @@ from functools import partial
 from typing import TypeVar
 
 from tierd.base.errors import CorruptFile
-from tierd.storage.header import BatchHeader
+from tierd.storage.header import HEADER_BYTES, BatchHeader, parse_header
 from tierd.storage.hidden_timestamps import Check, SegmentTimes, max_timestamp_of, plan_checks
 from tierd.storage.indexcache import IndexCache
 from tierd.storage.indexing import NO_TIMESTAMP
@@ -148,7 +148,8 @@ class TimeLookup:
             return False  # the caller has accounted for all such batches
         fd = segment.handle.acquire()
         try:
-            return read_header(fd, self._reader.locate(segment, fd, offset), segment.where).lacks_max_timestamp
+            head = os.pread(fd, HEADER_BYTES, self._reader.locate(segment, fd, offset))
+            return parse_header(head, 0, segment.where).lacks_max_timestamp
         finally:
             segment.handle.release()
 

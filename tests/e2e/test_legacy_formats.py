@@ -134,3 +134,5 @@ def test_import_and_archive(tmp_path, capsys, answers):
         archive.kill()
     assert tierd(capsys, "restore", "--remote", remote, "--to", tmp_path / "restored").code == 0
     assert logs(tmp_path / "restored", answers) == logs(source, answers)
+    exported = tierd(capsys, "export-metadata", "--remote", remote, "--to", tmp_path / "kafka", "--topic", "v1-gzip")
+    assert (exported.code, "Kafka cannot tier it without leader epochs" in exported.err) == (1, True)

@@ -136,6 +136,24 @@ def test_remote_largest_timestamp(tmp_path):
     run(work)
 
 
+def test_remote_search_reads_a_large_segment_only_up_to_the_result(tmp_path, monkeypatch):
+    monkeypatch.setattr(hidden_timestamps, "NEARBY_BYTES", 1)
+    raw = b"".join(sarama([Record(offset, T0 + offset, None, bytes(1000))]) for offset in range(400))
+    log = RemoteLog()
+    segment = log.add(raw, 0, 400, indexed(raw, 0))
+    log.rows.segments[0] = replace(segment, largest_timestamp_ms=None, append_ms=T0)
+
+    async def work():
+        async with reader_of(log, tmp_path) as reader:
+            requests = []
+            for offset in (100, 50, 399):
+                assert (await reader.by_time(PART, T0 + offset, start=0, stop=FAR)).offset == offset
+                requests.append(len(log.gets))
+            assert requests[0] == requests[1] < requests[2] / 2
+
+    run(work)
+
+
 def test_search_after_the_last_append_needs_no_request(tmp_path):
     log = remote_log([encode_batch([Record(offset, T0)]) for offset in range(0, RECORDS, BATCH_RECORDS)])
 

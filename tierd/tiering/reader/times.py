@@ -5,6 +5,7 @@ import logging
 import os
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Executor
+from dataclasses import dataclass, field
 from functools import partial
 from typing import TypeVar
 
@@ -24,11 +25,34 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
+_FULL_SCAN_FACTOR = 16
+"""A segment that is read completely is fetched in ranges that are this much larger."""
 _OPTIONAL_CHECK_S = 2.0
 """A search waits no longer than this for the checks of segments that are not known to have hidden timestamps."""
 
 Scan = Callable[[int, str, BatchTable, int], T | None]
 """(descriptor, name, table, number of the first batch) of an extent -> what was found there. Runs in a thread."""
+
+
+@dataclass(slots=True)
+class _HiddenTimes:
+    """The hidden timestamps (storage/hidden_timestamps.py) in the part of a segment that has been read.
+
+    A search that times out keeps its progress here, and the client's retry continues it.
+    """
+
+    next_offset: int
+    """Batches below this offset have been read."""
+    peaks: list[tuple[int, int]] = field(default_factory=list)
+    """For each extent that raised the largest hidden timestamp: that timestamp and the extent's first offset."""
+
+    @property
+    def largest_ms(self) -> int:
+        return self.peaks[-1][0] if self.peaks else NO_TIMESTAMP
+
+    def first_offset_at(self, timestamp_ms: int) -> int | None:
+        """Where the first extent begins that has a hidden timestamp of at least *timestamp_ms*."""
+        return next((offset for peak_ms, offset in self.peaks if peak_ms >= timestamp_ms), None)
 
 
 class TimeLookups:
@@ -49,11 +73,10 @@ class TimeLookups:
         self._cache = cache
         self._threads = threads
         self._want_bytes = want_bytes
-        self._hidden_ms: dict[Uuid, int] = {}
-        """By segment id: the largest hidden timestamp (storage/hidden_timestamps.py), or -1 if none was found."""
+        self._hidden: dict[Uuid, _HiddenTimes] = {}
 
     def forget(self, segment_id: Uuid) -> None:
-        self._hidden_ms.pop(segment_id, None)
+        self._hidden.pop(segment_id, None)
 
     async def first_at(self, part: PartitionId, timestamp_ms: int, start: int, stop: int) -> TimestampOffset | None:
         """The first record with offset in [start, stop) and timestamp >= *timestamp_ms*; control records count."""
@@ -62,7 +85,7 @@ class TimeLookups:
         await self._check_dated(segments, checks)
         for segment in segments:
             if not segment.largest_timestamp_ms and segment.base in checks:
-                await self._find_hidden(segment, checks[segment.base])
+                await self._find_hidden(segment, checks[segment.base], timestamp_ms)
             if self._largest_ms(segment) >= max(timestamp_ms, 0):
                 found = await self._first_in(segment, timestamp_ms, start, stop)
                 if found is not None:
@@ -92,9 +115,12 @@ class TimeLookups:
                 best = _better(best, await self._largest_in(segment, start, stop))
         return best
 
+    def _hidden_of(self, segment: RemoteSegment) -> _HiddenTimes:
+        return self._hidden.get(segment.segment_id) or _HiddenTimes(segment.base)
+
     def _largest_ms(self, segment: RemoteSegment) -> int:
         """The largest timestamp known, hidden or not; -1 if there is none."""
-        hidden_ms = self._hidden_ms.get(segment.segment_id, NO_TIMESTAMP)
+        hidden_ms = self._hidden_of(segment).largest_ms
         return hidden_ms if segment.largest_timestamp_ms is None else max(hidden_ms, segment.largest_timestamp_ms)
 
     async def _check_dated(self, segments: list[RemoteSegment], checks: dict[int, Check]) -> None:
@@ -108,7 +134,8 @@ class TimeLookups:
                 async with asyncio.timeout(_OPTIONAL_CHECK_S):
                     if checks[segment.base] is Check.ALL:
                         await self._find_hidden(segment, Check.ALL)
-                    if segment.segment_id in self._hidden_ms or not await self._last_lacks_timestamp(segment):
+                    is_complete = self._hidden_of(segment).next_offset >= segment.next_base
+                    if is_complete or not await self._last_lacks_timestamp(segment):
                         return
             except (TierdError, TimeoutError) as error:
                 log.debug("segment not checked for missing max timestamps: %s", error, extra={"key": segment.log_key})
@@ -122,23 +149,20 @@ class TimeLookups:
         last_offset = segment.next_base - 1
         return bool(await self._scan(segment, last_offset, segment.next_base, _lacks_timestamp))
 
-    async def _find_hidden(self, segment: RemoteSegment, check: Check) -> None:
-        """Read the segment once and remember its largest hidden timestamp."""
-        if segment.segment_id in self._hidden_ms:
-            return
-        hidden_ms = NO_TIMESTAMP
-
-        def scan(fd: int, name: str, table: BatchTable, number: int) -> bool | None:
-            nonlocal hidden_ms
-            for header, at in _batches(fd, table, number, segment.next_base, name):
-                if check is Check.IF_FIRST and header.is_legacy:
-                    return True
-                if header.lacks_max_timestamp:
-                    hidden_ms = max(hidden_ms, _max_timestamp(fd, header, at))
-            return None
-
-        await self._scan(segment, segment.base, segment.next_base, scan)
-        self._hidden_ms[segment.segment_id] = hidden_ms
+    async def _find_hidden(self, segment: RemoteSegment, check: Check, until_ms: int | None = None) -> None:
+        """Read the rest of the segment for hidden timestamps, or stop early at one that reaches *until_ms*."""
+        hidden = self._hidden.setdefault(segment.segment_id, _HiddenTimes(segment.base))
+        scan, want_bytes = partial(_hidden_in, check is Check.IF_FIRST), _FULL_SCAN_FACTOR * self._want_bytes
+        while (begin := hidden.next_offset) < segment.next_base:
+            if until_ms is not None and hidden.first_offset_at(until_ms) is not None:
+                return
+            found = await self._scan(segment, begin, segment.next_base, scan, want_bytes)
+            if hidden.next_offset != begin:
+                continue  # a concurrent search was faster
+            hidden_ms, next_offset = found or (NO_TIMESTAMP, None)
+            if hidden_ms > hidden.largest_ms:
+                hidden.peaks.append((hidden_ms, begin))
+            hidden.next_offset = segment.next_base if next_offset is None else next_offset
 
     async def _segments(self, part: PartitionId, start: int, stop: int) -> list[RemoteSegment]:
         loop = asyncio.get_running_loop()
@@ -148,11 +172,14 @@ class TimeLookups:
     async def _first_in(
         self, segment: RemoteSegment, timestamp_ms: int, start: int, stop: int
     ) -> TimestampOffset | None:
-        entry = None
-        if self._hidden_ms.get(segment.segment_id, NO_TIMESTAMP) < max(timestamp_ms, 0):
+        hidden_at = self._hidden_of(segment).first_offset_at(timestamp_ms)
+        if hidden_at is not None and (segment.largest_timestamp_ms or 0) < timestamp_ms:
+            begin = hidden_at
+        else:
             entry = (await self._indexes.times(segment)).entry_at(timestamp_ms - 1)
-        earlier = entry[1] if entry is not None and await self._is_confirmed(segment, *entry) else None
-        begin = max(start, segment.base) if earlier is None else max(start, earlier + 1)
+            begin = entry[1] + 1 if entry is not None and await self._is_confirmed(segment, *entry) else segment.base
+            begin = begin if hidden_at is None else min(begin, hidden_at)
+        begin = max(begin, start)
         return await self._scan(
             segment, begin, stop, lambda fd, name, table, n: first_at(fd, name, table, n, timestamp_ms, start, stop)
         )
@@ -172,7 +199,7 @@ class TimeLookups:
 
     async def _largest_in(self, segment: RemoteSegment, start: int, stop: int) -> TimestampOffset | None:
         largest, at = self._largest_ms(segment), segment.largest_timestamp_offset
-        is_hidden = largest == self._hidden_ms.get(segment.segment_id)
+        is_hidden = largest == self._hidden_of(segment).largest_ms
         if not is_hidden and at is not None and start <= at < stop:
             return TimestampOffset(at, largest, _epoch_at(segment, at))
         if start <= segment.base and segment.next_base <= stop:
@@ -187,11 +214,13 @@ class TimeLookups:
         await self._scan(segment, max(start, segment.base), stop, scan)
         return best
 
-    async def _scan(self, segment: RemoteSegment, begin: int, stop: int, scan: Scan[T]) -> T | None:
+    async def _scan(
+        self, segment: RemoteSegment, begin: int, stop: int, scan: Scan[T], want_bytes: int = 0
+    ) -> T | None:
         """Run *scan* over the extents of *segment* from offset *begin* to *stop*, until it finds something."""
         loop = asyncio.get_running_loop()
         while begin < min(stop, segment.next_base):
-            located = await self._pool.locate(segment, begin, self._want_bytes)
+            located = await self._pool.locate(segment, begin, want_bytes or self._want_bytes)
             if located is None or located[0].file is None:
                 return None
             slot, table, number = located
@@ -252,6 +281,17 @@ def _batches(fd: int, table: BatchTable, number: int, stop: int, name: str) -> I
             return
         at = table.batch(n)
         yield parse_header(os.pread(fd, HEADER_BYTES, at.position), 0, name), at
+
+
+def _hidden_in(stop_at_legacy: bool, fd: int, name: str, table: BatchTable, number: int) -> tuple[int, int | None]:
+    """The largest hidden timestamp in an extent from batch *number* on, and the offset to continue at, if any."""
+    hidden_ms = NO_TIMESTAMP
+    for header, at in _batches(fd, table, number, table.next_offset, name):
+        if stop_at_legacy and header.is_legacy:
+            return hidden_ms, None
+        if header.lacks_max_timestamp:
+            hidden_ms = max(hidden_ms, _max_timestamp(fd, header, at))
+    return hidden_ms, table.next_offset
 
 
 def _lacks_timestamp(fd: int, name: str, table: BatchTable, number: int) -> bool:

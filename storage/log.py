@@ -30,7 +30,7 @@ from tierd.storage.roll import must_roll, roll_segments
 from tierd.storage.segment import Segment
 from tierd.storage.timelookup import TimeLookup
 from tierd.storage.validate import check_batch
-from tierd.storage.view import PartitionView, age_anchor_ms
+from tierd.storage.view import PartitionView, SegmentView
 
 log = logging.getLogger(__name__)
 
@@ -268,8 +268,14 @@ class Log(ReadableLog):
         if not active.size_bytes or self.read_only is not None or not self._begun:
             return False
         largest = active.largest_timestamp()
-        anchor_ms = age_anchor_ms(largest and largest[0], active.append_ms)
-        return active_has_expired(self.view(), anchor_ms, copied_to, tiered=tiered, now_ms=now_ms) and self.roll()
+        segment = SegmentView(
+            base=active.base,
+            next_base=self.log_end,
+            size_bytes=active.size_bytes,
+            largest_timestamp_ms=None if largest is None else largest[0],
+            append_ms=active.append_ms,
+        )
+        return active_has_expired(self.view(), segment, copied_to, tiered=tiered, now_ms=now_ms) and self.roll()
 
     def expire_producers(self, now_ms: int, after_ms: int) -> int:
         """Housekeeping: forget producers silent for *after_ms* without an open transaction; how many."""

@@ -53,8 +53,8 @@ def walk_segment(
     """Walk the good batches of a segment, or of its first *size_bytes*; those at or above *stop*, the next segment's
     base, are not good.
 
-    Any thread: the descriptor is its own. *meter* had been told to expect the segment. Raises UnknownFormat, so that
-    no caller repairs such a batch.
+    Any thread: the descriptor is its own. *meter* already expects the segment. Raises UnknownFormat, so that no
+    caller repairs such a batch.
     """
     size_bytes = segment.size_bytes if size_bytes is None else size_bytes
     with segment.handle.path.open("rb", buffering=0) as file:

@@ -96,22 +96,23 @@ def may_let_go(view: PartitionView, oldest: SegmentView | None, remote_bytes: in
 
 
 def active_has_expired(
-    view: PartitionView, anchor_ms: int, copied_to: int | None, *, tiered: bool, now_ms: int
+    view: PartitionView, active: SegmentView, copied_to: int | None, *, tiered: bool, now_ms: int
 ) -> bool:
-    """Whether time retention is due for the active segment, whose age counts from *anchor_ms*, so that it must roll.
+    """Whether time retention is due for the *active* segment, so that it must roll.
 
     As in Kafka, it does not roll while an older segment holds retention back: it could not be removed anyway, and a
-    bucket outage would produce many small segments.
+    bucket outage would produce many small segments. The local limit counts from the last append, so that a backfill
+    of old records does not upload a small segment at every check.
     """
     settings = view.settings
     closed = [segment for segment in view.closed if segment.next_base > view.log_start]
     if tiered and closed and closed[-1].next_base > (copied_to or 0):
         return False
-    limits = [settings.retention_ms] if settings.deletes else []
-    if tiered and not settings.remote_log_copy_disable:
-        limits.append(settings.local_retention_ms)
-    newest_ms = max(0, anchor_ms, *(segment.age_anchor_ms for segment in closed))
-    return any(keep_ms is not None and newest_ms + keep_ms < now_ms for keep_ms in limits)
+    newest_ms = max(0, *(segment.age_anchor_ms for segment in (*closed, active)))
+    if settings.deletes and settings.retention_ms is not None and newest_ms + settings.retention_ms < now_ms:
+        return True
+    local_ms = settings.local_retention_ms if tiered and not settings.remote_log_copy_disable else None
+    return local_ms is not None and max(newest_ms, active.append_ms) + local_ms < now_ms
 
 
 def _order(piece: SegmentView) -> tuple[int, int]:

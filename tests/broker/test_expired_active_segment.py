@@ -70,3 +70,10 @@ def test_tiered_partition_rolls_unless_a_copy_is_pending(tmp_path, setting):
         copied = RemotePartition(id=view.id, start=0, copied_to=3, log_start=None, size_bytes=1, leader_epoch=0)
         broker.call(lambda: broker.local.remote_changed(copied))
         assert after(broker, MINUTE_MS) == (0, 6)
+
+
+def test_backfill_does_not_roll_for_local_retention_until_it_stops(tmp_path):
+    with running(tmp_path, FileTier(tmp_path / "held"), clock=FakeClock()) as broker:
+        produce(broker, batch(t0=T0 - 100 * DAY_MS), local_retention_ms=str(2 * MINUTE_MS))
+        assert after(broker, MINUTE_MS) == (0, 0)
+        assert after(broker, 2 * MINUTE_MS) == (0, 3)

@@ -31,6 +31,7 @@ def test_a_topic_deleted_without_its_bucket(tmp_path: Path) -> None:
         tiers.copy(tierd, roll=True)
         tiers.evict(tierd)
         there = {name: tiers.bases(folder, name) for name in ("soon", "late", "stays")}
+        (deleted,) = folder.glob("soon-*")  # its successor has a folder of its own, and may be copied meanwhile
         folder.rename(away)
 
         for name in ("soon", "late"):
@@ -50,7 +51,7 @@ def test_a_topic_deleted_without_its_bucket(tmp_path: Path) -> None:
         tierd.kill()
         assert tiers.bases(folder, "late") == there["late"]
         tierd.start()
-        tiers.until("its objects leave after the delay", lambda: not tiers.bases(folder, "soon", ".log"))
+        tiers.until("its objects leave after the delay", lambda: not list(deleted.glob("0/*.log")))
         tiers.copy(tierd, roll=True)
         tiers.until("nothing is left of it but its successor", lambda: _heads(folder, "soon") == 1)
         assert tiers.bases(folder, "soon") == [0]

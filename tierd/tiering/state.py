@@ -172,7 +172,7 @@ class TierState:
         except TierdError as error:  # includes a later claim that cannot be read: nothing is written meanwhile
             if not isinstance(error, RemoteUnavailable):
                 log.error("cannot verify bucket ownership: %s", error)
-            self.ownership_error = printable(str(error))
+            self.ownership_error = f"cannot verify bucket ownership: {printable(str(error))}"
             self.failures.failed(Operation.CLAIM, error)
             return False
         self.ownership_error = None

@@ -73,12 +73,15 @@ def test_local_segments_wait_for_their_copies_whatever_the_limits_say(tierd: Tie
     for name in names:
         tiers.until(f"{name} leaves", lambda name=name: tierd.row(name)["local_start"] > 0)  # type: ignore[misc]
     for name in ("local-time", "local-ahead"):
+        end = len(sent[name])
+        tiers.until(f"all of {name} is evicted", lambda name=name, end=end: tierd.row(name)["local_start"] == end)
         tiers.until(f"only the active segment of {name} stays", lambda name=name: tierd.segments(name) == 1)  # type: ignore[misc]
     assert 2 * MIB <= tierd.row("local-bytes")["local_bytes"] < 3 * MIB
     for name in names:
         row = tierd.row(name)
         assert row["log_start"] == 0
-        assert row["local_start"] <= row["copied_to"] < row["log_end"]
+        assert row["local_start"] <= row["copied_to"] <= row["log_end"]
+        assert (row["copied_to"] == row["log_end"]) == (name != "local-bytes"), "only a time limit rolls the segment"
         tiers.read_back(daemon, name, sent[name])
 
 
@@ -128,9 +131,8 @@ def test_a_timestamp_in_the_future_pins_nothing(tierd: Tiered) -> None:
     tiers.fill(tierd.daemon, "total-time", 3, timestamp_ms=int(time.time() * 1000) + AHEAD_MS)
     end = tierd.row("total-time")["log_end"]
     tiers.until("the copies", lambda: len(tiers.bases(tierd.bucket, "total-time")) >= 2)
-    active = tiers.until("all closed segments are released", lambda: _only_active(tierd, "total-time"))
+    tiers.until("all records have expired", lambda: _only_active(tierd, "total-time") == end)
     assert time.monotonic() - begun >= keep_s
-    assert 0 < active < end
     tiers.until("the objects leave", lambda: not tiers.bases(tierd.bucket, "total-time", ".log"))
 
 

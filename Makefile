@@ -69,7 +69,7 @@ $(RUNTIME) $(TEST) $(DEV): pyproject.toml
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "tierd needs Python 3.11 or newer: make PYTHON=...")'
 	test -x $(RUN) || $(PYTHON) -m venv $(VENV)
 	if [ -t 1 ]; then quiet=; else quiet=-q; fi; $(RUN) -m pip install $$quiet --no-compile -e '$(REQUIREMENT)'
-	touch $(RUNTIME) $@
+	touch $(sort $(RUNTIME) $@)
 
 clean:
 	rm -rf $(VENV) build dist *.egg-info

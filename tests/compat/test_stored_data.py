@@ -41,7 +41,10 @@ def test_own_mode_upgrade_keeps_everything_and_continues(release, expected, tmp_
             installation.json(*command)
         continued = records | {"plain": [*records["plain"], [len(records["plain"]), "new"]]}
         assert read_records(daemon.address, records) == continued
-    assert installation.json("verify", "--deep")["verdict"] == "OK"
+    report = installation.json("verify", "--deep")
+    ranges = [(row["topic"], one) for row in report["partitions"] for one in row["ranges"] if one["verdict"] != "OK"]
+    assert [(topic, one["start"], one["stop"]) for topic, one in ranges] == [("gap", 10, 20)]
+    assert (report["problems"], report["warnings"]) == ([], [])
     assert len(objects) > 30
     assert objects.items() <= installation.segment_objects().items()
     assert not list((tmp_path / "state").glob("set-aside/*"))

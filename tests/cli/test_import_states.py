@@ -101,6 +101,14 @@ def test_lost_end_of_the_active_segment_is_named(place):
     assert (code, "offsets 25 to 29 are missing" in reasons(document)) == (1, True)
 
 
+def test_loss_after_the_last_imported_record_is_recorded_until_it_is_filled(place):
+    truncate_at_batch(write_partition(place.source, "t-0", BOUNDS))
+    assert (place.run()[0], head(place.bucket, "t")["lost"]) == (1, [[14, 20]])
+    assert place.verify().code == 1
+    write_partition(place.source, "t-0", BOUNDS)
+    assert (place.run()[0], head(place.bucket, "t").get("lost", []), place.verify().code) == (0, [], 0)
+
+
 def test_unexplained_hole_is_an_error_only_with_the_delete_policy(place):
     remove_segment(write_partition(place.source, "t-0", BOUNDS), 10)
     code, document = place.run("--dry-run")
@@ -152,6 +160,14 @@ def test_segment_is_replaced_when_the_source_has_more_of_its_records(place, boun
     assert bases(place.bucket, "t", ".log") == [0, 20]
     assert (place.restored(), place.verify().code) == (ALL, 0)
     assert place.run("--active")[1]["segments"] == 0
+
+
+def test_compressed_segment_is_replaced(place):
+    place.run = partial(place.run, "--set", "remote.compression=zstd")
+    import_without_middle_segment(place)
+    write_partition(place.source, "t-0", [10, 20, 30])
+    assert place.run("--active")[1]["replaced"] == 1
+    assert place.restored() == ALL
 
 
 def test_segment_is_not_replaced_by_different_records(place):

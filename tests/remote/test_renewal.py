@@ -3,7 +3,7 @@
 import os
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -82,22 +82,27 @@ def test_a_file_is_seen_however_it_is_replaced_and_its_neighbours_do_not_matter(
     assert renewed.times == times
 
 
-def _inotify() -> int:
-    links = (Path("/proc/self/fd") / name for name in os.listdir("/proc/self/fd"))
-    return sum("inotify" in str(link.readlink()) for link in links if link.is_symlink())
+def _inotify() -> set[str]:
+    """The open inotify descriptors. watchdog closes them in a background thread, so one may vanish at any time."""
+    found = set()
+    for name in os.listdir("/proc/self/fd"):
+        with suppress(FileNotFoundError):
+            if "inotify" in os.readlink(f"/proc/self/fd/{name}"):
+                found.add(name)
+    return found
 
 
 def test_without_files_nothing_is_taken_of_the_few_that_a_user_may_watch_with(tmp_path: Path) -> None:
     before = _inotify()
     renewal = Renewal([], lambda: None)
-    assert _inotify() == before
+    assert _inotify() <= before
     renewal.start()
-    assert _inotify() == before
+    assert _inotify() <= before
     renewal.close()
     watching = Renewal([tmp_path / "file"], lambda: None)
     watching.start()
     watching.close()
-    assert _inotify() == before
+    until("the inotify instance is closed", lambda: _inotify() <= before)
 
 
 @pytest.fixture(scope="module")

@@ -74,6 +74,14 @@ def init(client: Client) -> tuple[int, int]:
             return answer.producer_id, answer.producer_epoch
 
 
+def produce(client, raw, partition):
+    """Retry, as clients do, while the previous transaction's markers are still being written."""
+    while True:
+        code = client.produce("t", raw, partition, version=12, transactional_id="x").error_code
+        if code != ErrorCode.CONCURRENT_TRANSACTIONS:
+            return code
+
+
 def work(client: Client, told: Told) -> None:
     producer_id, epoch = init(client)
     told.producers.append((producer_id, epoch))
@@ -82,8 +90,7 @@ def work(client: Client, told: Told) -> None:
             raw = batch(
                 1, size=number, producer_id=producer_id, producer_epoch=epoch, base_sequence=0, attributes=TRANSACTIONAL
             )
-            answer = client.produce("t", raw, partition, version=12, transactional_id="x")
-            assert answer.error_code == ErrorCode.NONE
+            assert produce(client, raw, partition) == ErrorCode.NONE
         ended = client.call(
             ApiKey.END_TXN, 5, transactional_id="x", producer_id=producer_id, producer_epoch=epoch, committed=commit
         )

@@ -122,6 +122,10 @@ class MoveRow:
     """The target's copy is whole and may have the partition's name: where both are found, the target's counts."""
 
 
+_CLOSE_TIMEOUT_S = 5
+"""A write that hangs for longer keeps the connection open until the process exits."""
+
+
 class Registry:
     """Open registry. Every write is durable when the method returns; DiskFull when there is no room for it."""
 
@@ -145,7 +149,12 @@ class Registry:
             ) from error
 
     def close(self) -> None:
-        self._db.close()
+        """Wait for a write in another thread: closing the connection under it would crash the process."""
+        if self._write.acquire(timeout=_CLOSE_TIMEOUT_S):
+            try:
+                self._db.close()
+            finally:
+                self._write.release()
 
     def get(self, key: str) -> str | None:
         rows = self._read("SELECT value FROM meta WHERE key = ?", (key,))

@@ -51,4 +51,5 @@ def partition_view(log: "Log", segments: Segments, pinned_by: str | None) -> Par
         cleaned_to=log.compaction.cleaned_to,
         cleaning=log.compaction.running,
         lost=tuple(lost for gap in log.gaps for lost in uncovered(log.found_gaps, *gap)),
+        reserved_end=log.reserved_end,
     )

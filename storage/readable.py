@@ -163,6 +163,11 @@ class ReadableLog:
         """Offsets that the disk has lost, of which nobody has said yet whether the bucket has them."""
         return self._gaps.found
 
+    @property
+    def reserved_end(self) -> int:
+        """See `PartitionView.reserved_end`."""
+        return self._gaps.reserved_end
+
     def _settle(self, at: int) -> bool:
         """Look at closed segment number *at* before its first use; whether all is as it was. Raises Repairing,
         CorruptFile, DiskFull, OSError."""

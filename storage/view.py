@@ -59,6 +59,8 @@ class PartitionView:
     """Compaction is about to replace closed segments: none may be copied until this is False again."""
     lost: tuple[tuple[int, int], ...] = ()
     """Offsets [start, stop) that the log is known to have lost and that the bucket did not have either."""
+    reserved_end: int = 0
+    """If above `log_end`, the log has lost its end, and the next append gets this offset."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -17,22 +17,24 @@ def compute_lost(
 
     A loss stays on record until the log start offset passes it.
     """
-    local = () if view is None else (*view.lost, *_find_emptied(view, rows))
+    listed = {entry.segment_id for entry in old.entries} if old else set()
+    added = (row for row in rows if row.remote.segment_id not in listed)
+    local = () if view is None else (*view.lost, *_find_truncated(view, added))
     return tuple(span for span in runs([*(old.lost if old else ()), *local]) if span[1] > log_start)
 
 
-def _find_emptied(view: PartitionView, rows: Iterable[CatalogSegment]) -> Iterator[Span]:
-    """The committed empty segments whose local indexes still refer to records.
+def _find_truncated(view: PartitionView, rows: Iterable[CatalogSegment]) -> Iterator[Span]:
+    """The ends of committed segments whose local indexes refer to records after the last batch.
 
-    An empty segment has no objects, so this evidence does not reach the bucket with the indexes.
+    The bucket lacks this evidence: an invalid index is rebuilt for upload, and an empty segment has no objects.
     """
-    for segment in (row.remote for row in rows if not row.remote.size_bytes and row.remote.base >= view.local_start):
+    for segment in (row.remote for row in rows if row.lacks_records and row.remote.base >= view.local_start):
         try:
             extent = measure_segment(SegmentFiles(view.directory, segment.base))
         except OSError:
             continue  # evicted or compacted in the meantime
-        if not extent.file_bytes and segment.base < extent.indexed_to <= segment.next_base:
-            yield segment.base, segment.next_base
+        if extent.valid_bytes == segment.size_bytes and extent.next_offset < extent.indexed_to <= segment.next_base:
+            yield extent.next_offset, segment.next_base
 
 
 def compute_compacted_below(old: Head | None, view: PartitionView | None, topic: TopicState | None) -> int | None:

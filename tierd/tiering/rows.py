@@ -83,6 +83,12 @@ class CatalogSegment:
     due_ms: int | None = None
     """Objects of a failed or losing copy are not touched before."""
 
+    @property
+    def lacks_records(self) -> bool:
+        """Whether it is known that some offsets of the segment have no record."""
+        offsets = self.remote.next_base - self.remote.base
+        return not self.remote.size_bytes or (self.records is not None and self.records < offsets)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CatalogPartition:

@@ -124,7 +124,7 @@ def _first_appends(
             continue
         topics[view.id.topic_id] = view.name.topic
         if view.id not in outside:
-            firsts[view.id] = max(view.log_end, firsts.get(view.id, 0))
+            firsts[view.id] = max(view.log_end, view.reserved_end, firsts.get(view.id, 0))
     firsts.update(dict.fromkeys(request.offline, NEVER))
     by_topic: dict[Uuid, dict[int, int]] = {topic_id: {} for topic_id in topics}
     for part, first in sorted(firsts.items()):

@@ -122,6 +122,11 @@ def test_source_indexes_prove_a_truncation(tmp_path, capsys, offset_index, topic
         directory = write_without(tmp_path, range(14, 20))
         write_indexes_of_truncated_segment(directory, offset_index=offset_index)
         view = await archive(bench, directory, **topic)
+        assert problems(bench, FRESH) == [(FAILURE, 14, 20)]
+
+        # Heads of earlier versions do not record the loss.
+        head = read_head(bench.store, KEYS, "t", view.id.topic_id, 0).head
+        HEAD.put(bench.store, KEYS.head("t", view.id.topic_id, 0), replace(head, lost=()))
         assert problems(bench, DEEP) == [(FAILURE, 14, 20)]
         assert problems(bench, FRESH) == [(FAILURE, 10, 20)]
         assert restore(bench, capsys)[0] == 1

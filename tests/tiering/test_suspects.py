@@ -122,3 +122,13 @@ def test_ranges_that_somebody_found_damaged_are_looked_into_at_once(tmp_path: Pa
         assert bench.local.remotes[view.id].lost == ((row.remote.base, row.remote.next_base),)
 
     with_copy(tmp_path, work, evict=True)
+
+
+def test_damage_that_a_reader_reports_is_checked_without_waiting_for_retention(tmp_path):
+    async def work(bench, view, row):
+        _flip(bench, row.remote.log_key)
+        bench.tierer.report_damage(view.id, row.remote.log_key)
+        await bench.local.until(lambda: bench.local.remotes[view.id].lost)
+        assert (await bench.copy()).outcome is Outcome.PINNED
+
+    with_copy(tmp_path, work, evict=True)

@@ -17,9 +17,8 @@ def report(done: str, reply: Reply, *, as_json: bool) -> None:
         what = f"{row['segments']} segments, {size(row['bytes'])}"
         click.echo(f"{row['topic']}-{row['partition']}: offsets {row['start']} to {row['stop'] - 1}: {what}")
     click.echo(f"{done}: {result['segments']} segments, {size(result['bytes'])}")
-    if result["detail"]:
-        repeated = any(row["detail"] == result["detail"] for row in result["left"])
-        click.echo(f"{result['outcome']}: {'see below' if repeated else result['detail']}", err=True)
+    if result["detail"] and all(row["detail"] != result["detail"] for row in result["left"]):
+        click.echo(f"{result['outcome']}: {result['detail']}", err=True)
     for row in result["left"]:
         click.echo(f"left: {row['topic']}-{row['partition']}: {row['reason']}: {row['detail']}", err=True)
     for row in result.get("failures", ()):

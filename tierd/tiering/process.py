@@ -237,7 +237,7 @@ class Process:
 
     def _suspect(self, part: PartitionId, key: str) -> None:
         """What was read of *part* in the object *key* is damaged or gone."""
-        self._open_tierer().retention.suspect(part, key)
+        self._open_tierer().report_damage(part, key)
 
     async def _by_time(self, message: m.ByTime) -> m.Message:
         reader = self._open_reader()

@@ -60,6 +60,7 @@ class Retention:
         self._publisher = publisher
         self.deleting = Deleting(state, publisher, self._may_go)
         self._suspects = Suspects(state)
+        self._reported_keys: set[str] = set()
         self._compared: set[PartitionId] = set()
         """Whose local segments have been held against their copies in this run."""
 
@@ -264,8 +265,8 @@ class Retention:
             return []
         await require_ranged_reads(self._state)
         rows = self._state.catalog.committed(view.id, view.closed[0].base, target)
-        if any(not row.remote.size_bytes for row in rows) and not await self._publisher.is_told(view.id):
-            return []
+        if any(row.lacks_records for row in rows) and not await self._publisher.is_told(view.id):
+            return []  # the head must first record empty segments, and any loss that the local indexes prove
         await self._check(view, rows)
         target = min(target, self._local_target(view, everything=everything))
         return [one for one in view.closed if one.next_base <= target]
@@ -326,11 +327,14 @@ class Retention:
             self._state.tell(part)
         self._mend(part)
 
-    def suspect(self, part: PartitionId, key: str) -> None:
-        """A read found the object *key* missing or damaged: the next tick looks at all that the bucket has of *part*,
-        and reads all of that segment."""
+    def suspect(self, part: PartitionId, key: str) -> bool:
+        """A read found the object *key* missing or damaged: the next check of *part* lists all its objects and reads
+        that whole segment. Returns True for the first report of *key*."""
         self._suspects.add(part, key)
         self._looked_ms.pop(part, None)
+        is_new = key not in self._reported_keys
+        self._reported_keys.add(key)
+        return is_new
 
     def suspect_range(self, part: PartitionId, start: int, stop: int) -> int:
         """As `suspect`, of each segment with an offset in [start, stop); how many these are."""

@@ -293,6 +293,11 @@ class Tierer:
         else:
             task.result()
 
+    def report_damage(self, part: PartitionId, key: str) -> None:
+        """A read failed on the object *key*. Check it now; a consumer's retries wait for the periodic check."""
+        if self.retention.suspect(part, key):
+            self._spawn(self.retention.look_now(part))
+
     def look_into(self, part: PartitionId, start: int, stop: int) -> int:
         """Somebody found offsets [start, stop) damaged in the bucket: these segments are read now, and copied again
         when they are. How many they are."""

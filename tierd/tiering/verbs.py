@@ -179,13 +179,15 @@ class Verbs:
             outcome, detail = self._not_done(ends, f"not done after {timeout_ms} ms")
         finally:
             self._copying.totals.finished.remove(done.set)
-        totals = self._copying.totals
+        totals, left = self._copying.totals, self._left()
+        if outcome is Outcome.DONE:  # a loss may have been found while the heads were written
+            outcome, detail = _lost_or_done(left)
         result = VerbResult(
             outcome=outcome,
             detail=detail,
             segments=totals.segments - begun[0],
             bytes=totals.bytes - begun[1],
-            left=tuple(self._left()),
+            left=tuple(left),
         )
         return with_failures(result, self._state.failures.current())
 

@@ -73,13 +73,13 @@ def plan_checks(segments: Iterable[SegmentTimes], timestamp_ms: int) -> dict[int
 
 
 def max_timestamp_of(header: BatchHeader, read_batch: Callable[[], Buffer]) -> int:
-    """Return the largest record timestamp of a batch. *read_batch* is called only if the header lacks it.
+    """Return the largest record timestamp of a batch. *read_batch* is called only if the header lacks it."""
+    return decode_max_timestamp(header, read_batch()) if header.lacks_max_timestamp else header.max_timestamp_ms
 
-    If the records do not decode, the header's value is returned.
-    """
-    if not header.lacks_max_timestamp:
-        return header.max_timestamp_ms
+
+def decode_max_timestamp(header: BatchHeader, batch: Buffer) -> int:
+    """Return the largest record timestamp of *batch*, or the header's value if the records do not decode."""
     try:
-        return max((record.timestamp_ms for record in iter_records(read_batch(), header)), default=NO_TIMESTAMP)
+        return max((record.timestamp_ms for record in iter_records(batch, header)), default=NO_TIMESTAMP)
     except CorruptFile:
         return header.max_timestamp_ms

@@ -7,20 +7,22 @@ from tierd.remote.open import Bucket
 from tierd.storage.header import BatchHeader
 from tierd.storage.producers import Producers
 from tierd.storage.replay import take_in
-from tierd.storage.scan import SegmentScan
+from tierd.storage.scan import WINDOW_BYTES, SegmentScan
 from tierd.tiering.segments import RemoteSegment
 from tierd.tiering.verify.content import Pieces
 from tierd.tiering.verify.look import read_manifest
 from tierd.tiering.verify.segment import LogStream
 
 Batches = Iterable[tuple[int, BatchHeader, bytes | memoryview]]
-"""(position, header, bytes); the bytes only of control batches and of those that lack their max timestamp."""
+"""(position, header, bytes); the bytes are empty for a batch larger than the scan window, unless it is a control batch
+or lacks its max timestamp."""
 
 
 def batches_of(scan: SegmentScan) -> Iterator[tuple[int, BatchHeader, bytes | memoryview]]:
     """Raises CorruptFile where the segment is not good to its end."""
     for position, header in scan:
-        yield position, header, scan.batch(header) if header.control or header.lacks_max_timestamp else b""
+        with_bytes = header.size_bytes <= WINDOW_BYTES or header.control or header.lacks_max_timestamp
+        yield position, header, scan.batch(header) if with_bytes else b""
     scan.require_whole()
 
 

@@ -22,6 +22,8 @@ def find_missing_offsets(directory: Path, plan: PartitionPlan) -> Iterator[Findi
     for piece in plan.pieces:
         if piece.segment.segment_id not in plan.complete and (directory / names.log_file(piece.base)).exists():
             yield from judge_coverage(_measure(directory, piece), plan.evidence, piece.segment.segment_id)
+    if (emptied := plan.emptied) is not None:
+        yield from judge_coverage(Coverage(emptied.base, emptied.stop), plan.evidence, emptied.segment.segment_id)
 
 
 def _measure(directory: Path, piece: Piece) -> Coverage:

@@ -149,13 +149,16 @@ class Folder:
     def _lost(self, sizes: Mapping[int, int], end: int, accepted: Sequence[Gap]) -> list[Lost]:
         found, at = [], self.plan.log_start
         here = [one for one in self.plan.pieces if one.base in sizes]
+        here += filter(None, [self.plan.emptied])
+        spans = [(gap.start, gap.stop) for gap in accepted]
         for base, next_base in [*((one.base, one.stop) for one in here), (end, end)]:
             if at < base:
                 reasons = [why for where, why in sorted(self.failed.items()) if at <= where < base]
-                known = not holes([(gap.start, gap.stop) for gap in accepted], at, base)
+                known = not holes(spans, at, base)
                 found.append(Lost(at, base, "; ".join(reasons) or "no segment has these offsets", known))
             at = max(at, next_base)
-        return found
+        reason = "the source had lost these offsets before it was copied"
+        return [*found, *(Lost(*span, reason, not holes(spans, *span)) for span in self.plan.lost_end)]
 
 
 def _logs(folder: Path) -> dict[int, int]:

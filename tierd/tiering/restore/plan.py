@@ -43,6 +43,8 @@ class PartitionPlan:
     evidence: LossEvidence = field(default_factory=LossEvidence)
     complete: frozenset[Uuid] = frozenset()
     """The segments whose record count shows that every offset has a record."""
+    emptied: Piece | None = None
+    """The part of a segment before the cut, if it has no batch. No file is written for it."""
 
     @property
     def is_cut(self) -> bool:
@@ -59,21 +61,31 @@ class PartitionPlan:
 
     @property
     def missing(self) -> tuple[tuple[int, int], ...]:
-        """Offsets [start, stop) below the last segment that none has."""
+        """Offsets [start, stop) that no segment has."""
         ends = (self.log_start, *(one.stop for one in self.pieces))
-        return tuple((end, one.base) for end, one in zip(ends, self.pieces, strict=False) if end < one.base)
+        holes = ((end, one.base) for end, one in zip(ends, self.pieces, strict=False) if end < one.base)
+        return (*holes, *self.lost_end)
+
+    @property
+    def lost_end(self) -> tuple[tuple[int, int], ...]:
+        """Offsets after the last segment that are recorded as lost, unless the cut comes before them."""
+        after = ((max(start, self.log_end), stop) for start, stop in self.evidence.lost if stop > self.log_end)
+        return () if self.is_cut else tuple(after)
 
     def cut_at(self, offset: int, position: int | None, *, torn: bool) -> "PartitionPlan":
         """Without what lies at or above *offset*, which is at *position* of the segment that it falls into."""
         end = max(offset, self.log_start)
         pieces = [one for one in self.pieces if one.base < end] if offset > self.log_start else []
+        emptied = None
         if pieces and pieces[-1].stop > end:
             last = pieces.pop()
             assert position is not None or not last.size_bytes
             if position:
                 pieces.append(Piece(last.segment, end, position))
+            else:
+                emptied = Piece(last.segment, end, 0)
         epochs = tuple(one for one in self.epochs if one.start < end)
-        return replace(self, log_end=end, pieces=tuple(pieces), epochs=epochs, torn=torn)
+        return replace(self, log_end=end, pieces=tuple(pieces), epochs=epochs, torn=torn, emptied=emptied)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

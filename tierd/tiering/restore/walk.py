@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 from tierd.base.errors import CorruptFile
 from tierd.storage.batch import ControlType, parse_control
 from tierd.storage.header import BatchHeader
-from tierd.storage.hidden_timestamps import max_timestamp_of
+from tierd.storage.hidden_timestamps import decode_max_timestamp
 from tierd.storage.records import iter_records
 from tierd.storage.snapshot import ProducerEntry
 from tierd.tiering.batches import Batches
@@ -59,7 +59,7 @@ class Walk:
                     stop=None,
                 )
         for position, stored, batch in batches:
-            header = self._with_max_timestamp(stored, batch) if stored.lacks_max_timestamp else stored
+            header = self._with_max_timestamp(stored, batch)
             if self.cut is None and self.bound.reached_by(header):
                 self.cut = self.bound.at(header)
                 self.places[self.cut] = position
@@ -75,8 +75,12 @@ class Walk:
         return {(one.producer_id, one.first): one for one in (*self.open.values(), *self.ended)}
 
     def _with_max_timestamp(self, header: BatchHeader, batch: bytes | memoryview) -> BatchHeader:
-        corrected = replace(header, max_timestamp_ms=max_timestamp_of(header, lambda: batch))
-        self.has_hidden_timestamps |= corrected != header
+        """Take the timestamp from the records if the header lacks it, or if the header alone would decide the cut."""
+        decides = self.cut is None and self.bound.until_ms is not None and self.bound.reached_by(header)
+        if not header.lacks_max_timestamp and not (decides and header.count and len(batch)):
+            return header
+        corrected = replace(header, max_timestamp_ms=decode_max_timestamp(header, batch))
+        self.has_hidden_timestamps |= corrected.max_timestamp_ms > header.max_timestamp_ms
         return corrected
 
     def _begin(self, position: int, header: BatchHeader) -> None:

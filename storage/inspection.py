@@ -130,8 +130,11 @@ class _Resolver:
         first = min(self._logs, default=None)
         expired = sorted(base for base in self._deleted if first is not None and base < first)
         orphans = (self._present[Suffix.INDEX].keys() & self._present[Suffix.TIME_INDEX].keys()) - self._logs.keys()
-        vanished = sorted(base for base in orphans if any(self._path(base, Suffix.TIME_INDEX).read_bytes()))
+        vanished = sorted(base for base in orphans if self._has_index_entries(base))
         return ResolvedFiles(self._directory, self._present, tuple(self._repairs), tuple(expired), tuple(vanished))
+
+    def _has_index_entries(self, base: int) -> bool:
+        return any(any(self._path(base, suffix).read_bytes()) for suffix in (Suffix.TIME_INDEX, Suffix.INDEX))
 
     def _resolve_swaps(self) -> None:
         """`.swap` files replace the segments that they overlap, unless the swap had only begun."""

@@ -70,7 +70,10 @@ def plan_partition(
         _extend_backwards(log.start, segments, archived, plan)
     segments = [segment for segment in segments if segment.next_base > plan.log_start]
     plan.uploads = sorted(
-        (*_additions(segments, archived, plan.log_start), *_replacements(segments, archived, plan.log_start)),
+        (
+            *_additions(segments, archived, plan.log_start),
+            *_replacements(partition, segments, archived, plan.log_start),
+        ),
         key=lambda upload: upload.start,
     )
     plan.intact = [*archived.spans(dense=True), *((segment.base, segment.extent.next_offset) for segment in segments)]
@@ -139,7 +142,9 @@ def _additions(segments: Sequence[SourceSegment], archived: ArchivedLog, log_sta
     return uploads
 
 
-def _replacements(segments: Sequence[SourceSegment], archived: ArchivedLog, log_start: int) -> list[Upload]:
+def _replacements(
+    partition: SourcePartition, segments: Sequence[SourceSegment], archived: ArchivedLog, log_start: int
+) -> list[Upload]:
     """The archived segments that are damaged, or of whose range the source may have more records."""
     uploads = []
     for row in archived.segments:
@@ -151,6 +156,8 @@ def _replacements(segments: Sequence[SourceSegment], archived: ArchivedLog, log_
         complete = covers(((segment.base, segment.next_base) for segment in sources), start, stop)
         upload = Upload.of(sources, start, stop, replaces=row, merge=not damaged)
         may_have_more = upload.size_bytes > (row.remote.size_bytes if complete else 0)
+        # A smaller segment can still have other records. If the cleaner made it smaller, it is not worth a download.
+        may_have_more |= 0 < upload.size_bytes < row.remote.size_bytes and not partition.was_cleaned
         if complete if damaged else may_have_more:
             uploads.append(upload)
     return uploads

@@ -227,6 +227,8 @@ class _Importer:
         while pending:
             await self._upload(replace(view, log_start=plan.log_start), pending[0], workspace)
             del pending[0]
+        if plan.uploads:
+            await self._report_missing_objects(view.id, plan, archived)
         if partition.cleanup_policy == "delete" and not plan.errors:
             self._report_sparse_segments(view.id, plan)
         self._state.completed[view.id] = replace(plan, uploads=[], intact=runs(plan.intact))
@@ -251,6 +253,13 @@ class _Importer:
         # Only the head records a range without records, so it is written before any later segment.
         if not segment.size_bytes and (error := await self._tierer.publisher.flush()) is not None:
             raise error
+
+    async def _report_missing_objects(self, part: PartitionId, plan: PartitionPlan, before: ArchivedLog) -> None:
+        """The user may delete the source after a successful import, so list what the server has acknowledged."""
+        after = await self._retried(partial(self._check_archived, part))
+        for remote in (row.remote for row in after.segments):
+            if remote.segment_id in after.damaged and remote.segment_id not in before.damaged:
+                plan.errors.append(f"{remote.stem} is not intact after its upload; check the server and import again")
 
     def _report_sparse_segments(self, part: PartitionId, plan: PartitionPlan) -> None:
         for row in self._catalog.committed(part, plan.log_start, MAX_OFFSET):

@@ -16,6 +16,7 @@ from tierd.storage.errors import UnknownFormat
 from tierd.storage.identity import kafka_cluster_id, topic_id_of
 from tierd.storage.inspection import (
     Hole,
+    LogDirectoryListing,
     PartitionContents,
     ResolvedFiles,
     SegmentExtent,
@@ -86,10 +87,7 @@ def find_sources(
         for partition in _describe(log_dir, directories, defaults, include_active):
             if (other := found.setdefault(partition.name, partition)) is not partition:
                 raise Usage(f"{other.name} is in {other.directory.parent} and in {log_dir}: import one at a time")
-        for path, marked in listing.marked.items():
-            if wanted(marked.topic) and marked.mark is not names.DirectoryMark.DELETE:
-                name = TopicPartition(marked.topic, marked.partition)
-                ignored.append(Notice(name, f"{path} is not imported; rename it to {name} if it is the only copy"))
+        ignored += (notice for notice in _without_directory(log_dir, listing) if wanted(notice.name.topic))
     if not found:
         raise Usage(f"{', '.join(map(str, log_dirs))}: there is no partition to import")
     warnings = [notice for notice in ignored if notice.name not in found]
@@ -97,6 +95,18 @@ def find_sources(
         warnings.append(Notice(name, "not imported because of remote.storage.enable=false"))
         del found[name]
     return Sources(tuple(found.values()), tuple(warnings))
+
+
+def _without_directory(log_dir: Path, listing: LogDirectoryListing) -> Iterator[Notice]:
+    """The partitions that have traces in *log_dir*, with the warning that applies if they have no regular directory."""
+    marked = {TopicPartition(mark.topic, mark.partition) for mark in listing.marked.values()}
+    for name, end in _optional_checkpoint(log_dir / names.RECOVERY_POINT_CHECKPOINT).items():
+        if end and name not in marked:
+            yield Notice(name, f"{log_dir} has no directory for it, although its checkpoint lists it")
+    for path, mark in listing.marked.items():
+        if mark.mark is not names.DirectoryMark.DELETE:
+            name = TopicPartition(mark.topic, mark.partition)
+            yield Notice(name, f"{path} is not imported; rename it to {name} if it is the only copy")
 
 
 def _describe(
@@ -183,10 +193,13 @@ def read_log(partition: SourcePartition, *, deep_from: int | None = None) -> Sou
     """Segments with offsets from *deep_from* on are read completely, the others only at their end. Raises OSError."""
     files, contents = _inspect(partition.directory, deep_from)
     extents = contents.segments
+    lost_start = _lost_start(partition, files)
     if not extents:
-        return SourceLog(files=files, start=partition.log_start or 0, segments=(), holes=())
-    start, last = max(partition.log_start or 0, extents[0].base), extents[-1]
-    holes = [_apply_policy(partition, hole) for hole in contents.holes]
+        start = lost_start[0].start if lost_start else partition.log_start or 0
+        return SourceLog(files=files, start=start, segments=(), holes=lost_start)
+    start = lost_start[0].start if lost_start else max(partition.log_start or 0, extents[0].base)
+    last = extents[-1]
+    holes = [*lost_start, *(_apply_policy(partition, hole) for hole in contents.holes)]
     lost_at = {hole.start for hole in holes if hole.evidence is not None}
     segments = [
         SourceSegment(extent, extent.next_offset if extent.next_offset in lost_at else following.base)
@@ -213,6 +226,19 @@ def read_log(partition: SourcePartition, *, deep_from: int | None = None) -> Sou
         active_bytes=0 if partition.include_active else last.valid_bytes,
         errors=tuple(errors),
     )
+
+
+def _lost_start(partition: SourcePartition, files: ResolvedFiles) -> tuple[Hole, ...]:
+    """The offsets before the first `.log`, or of a directory without any, that are proven to be lost."""
+    log_start, first_index = partition.log_start or 0, min(files.vanished, default=None)
+    if not files.bases:  # Kafka always keeps an active segment
+        start = max(log_start, first_index or 0)
+        stop = max(partition.safe_end or 0, max(files.vanished, default=-1) + 1)
+        return (Hole(start, stop, f"{files.directory} has no .log file"),) if start < stop else ()
+    if first_index is None or max(log_start, first_index) >= files.bases[0]:
+        return ()
+    evidence = f"{files.segment(first_index).path()} is missing, but its index files exist"
+    return (Hole(max(log_start, first_index), files.bases[0], evidence),)
 
 
 def _inspect(directory: Path, deep_from: int | None) -> tuple[ResolvedFiles, PartitionContents]:

@@ -16,7 +16,7 @@ from tierd.base.errors import DiskFull
 from tierd.remote import crc
 from tierd.remote.errors import AccessRefused, BucketFull, BucketMissing, NotFound, RemoteUnavailable, RequestRefused
 from tierd.remote.file_meta import Meta, encode_meta
-from tierd.remote.file_names import META_FOLDER, path_parts
+from tierd.remote.file_names import META_FOLDER, locate, path_parts
 
 _LOCKS = 64
 _TRIES = 100
@@ -63,7 +63,8 @@ class Folders:
         self._swept = False
 
     def data(self, key: str) -> Path:
-        return self.root.joinpath(*path_parts(key))
+        with mapped(key):
+            return locate(self.root, key)
 
     def meta(self, key: str) -> Path:
         path = self.root.joinpath(META_FOLDER, "objects", *path_parts(key))

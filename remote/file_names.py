@@ -6,6 +6,7 @@ A part longer than 240 bytes is cut into pieces of 240 bytes, each but the last 
 
 import os
 from collections.abc import Iterator
+from pathlib import Path
 
 from tierd.remote.errors import RequestRefused
 
@@ -14,6 +15,7 @@ MORE = "~"
 META_FOLDER = ".tierd-meta"
 _SKIPPED = frozenset({META_FOLDER, "lost+found", ".snapshot", ".snapshots", ".zfs"})
 """Top-level folders without objects: tierd's own, and those that file systems create at a mount point."""
+_NAME_MAX_BYTES = 255
 _CUT_BYTES = PIECE_BYTES + len(MORE)
 
 
@@ -23,6 +25,21 @@ def path_parts(key: str) -> list[str]:
     if parts[0] == META_FOLDER or any(_impossible(part) for part in parts):
         raise RequestRefused(key, "InvalidKey", 'cannot be a file name: empty, ".", "..", ends in "~", or reserved')
     return [piece for part in parts for piece in _pieces(part)]
+
+
+def locate(root: Path, key: str) -> Path:
+    """The path of *key*. A long part is cut, unless it exists only uncut, as in a plain copy of an S3 bucket.
+
+    Raises RequestRefused, OSError.
+    """
+    parts = path_parts(key)
+    if len(parts) == key.count("/") + 1:
+        return root.joinpath(*parts)
+    for part in key.split("/"):
+        cut = root.joinpath(*_pieces(part))
+        may_be_uncut = PIECE_BYTES < len(os.fsencode(part)) <= _NAME_MAX_BYTES
+        root = root / part if may_be_uncut and not cut.exists() and (root / part).exists() else cut
+    return root
 
 
 def _impossible(part: str) -> bool:

@@ -1,7 +1,7 @@
 """`tierd verify`: whether the bucket still has what it should have. Reads only; with a daemon or without one."""
 
 import sqlite3
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager
 from dataclasses import asdict, replace
 from pathlib import Path
@@ -25,8 +25,8 @@ from tierd.remote.keyring import load_ring
 from tierd.remote.open import open_store
 from tierd.storage.disk import PosixDisk
 from tierd.tiering.catalog import Catalog
-from tierd.tiering.options import TopicState
 from tierd.tiering.verify import standing
+from tierd.tiering.verify.local_state import LocalState, read_local_state
 from tierd.tiering.verify.run import Progress, Report, Verify
 from tierd.tiering.verify.spending import Budget
 from tierd.tiering.verify.standing import PartitionReport, Standing
@@ -85,7 +85,7 @@ def verify(
             Budget(budget_requests, budget_bytes),
             file,
             anew=anew,
-            unwritten=_unwritten_topics(settings) if here and remote is None else (),
+            local=_local_state(settings) if here and remote is None else None,
         )
     if as_json:
         print_json(document(report))
@@ -135,17 +135,18 @@ def _with_stored_remote(settings: Settings) -> Settings:
         return settings  # a bucket that is named can be verified although the registry is unreadable
 
 
-def _unwritten_topics(settings: Settings) -> list[TopicState]:
-    """The topic changes that the local catalog has not yet written to the bucket."""
+def _local_state(settings: Settings) -> LocalState | None:
+    from tierd.tiering.opening import HELD_EPOCH  # heavy, and not needed without a state directory
+
     path = settings.state_dir / CATALOG
     if not path.exists():
-        return []
+        return None
     try:
         with closing(Catalog.open(path)) as catalog:
-            return catalog.topics(dirty=True)
+            return read_local_state(catalog, is_owner=catalog.get(HELD_EPOCH) is not None)
     except (TierdError, OSError, sqlite3.Error) as error:
-        click.echo(f"topic files are not compared with the local catalog: {error}", err=True)
-        return []
+        click.echo(f"the bucket is not compared with the local catalog: {error}", err=True)
+        return None
 
 
 def _look(
@@ -155,7 +156,7 @@ def _look(
     file: Path | None,
     *,
     anew: bool,
-    unwritten: Sequence[TopicState],
+    local: LocalState | None,
 ) -> Report:
     clock, disk = SystemClock(), PosixDisk()
 
@@ -177,7 +178,7 @@ def _look(
                 threads=_THREADS,
                 keep=keep,
                 report=_shown(show),
-                unwritten=unwritten,
+                local=local,
             ).run()
     finally:
         bucket.store.close()

@@ -14,6 +14,7 @@ from tierd.config.checking import Checking, DayWindow, window_of
 from tierd.config.state_files import VERIFY_BY_CLOCK
 from tierd.tiering.state import TierState
 from tierd.tiering.verify import standing
+from tierd.tiering.verify.local_state import read_local_state
 from tierd.tiering.verify.run import Progress, Report, Verify
 from tierd.tiering.verify.spending import Budget
 from tierd.tiering.verify.standing import Standing
@@ -80,7 +81,7 @@ class Check:
             threads=_THREADS,
             keep=keep,
             report=_nobody_looks,
-            unwritten=state.catalog.topics(dirty=True),
+            local=read_local_state(state.catalog, is_owner=state.node is None),
         ).run()
 
     def _tell(self, report: Report) -> None:

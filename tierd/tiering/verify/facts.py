@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 
 from tierd.base.ids import PartitionId
+from tierd.base.spans import Span
 from tierd.remote.extras import SegmentExtras
 from tierd.remote.heads import Gap, Head
 from tierd.remote.keys import ObjectKind, SegmentName
@@ -88,17 +89,22 @@ class Judged:
     copied_to: int | None
 
 
-def judge(facts: PartitionFacts) -> Judged:
-    """Which segments count (by the rule of every reader), and what is wrong with them as a whole."""
+def judge(facts: PartitionFacts, committed: Span | None = None) -> Judged:
+    """Which segments count (by the rule of every reader), and what is wrong with them as a whole.
+
+    *committed*: the offsets that the owner's catalog listed before the bucket was read.
+    """
     head = facts.head
     seen = {one.row.remote.segment_id: one for one in facts.segments}
     lineage = Lineage.of(head, facts.runs, (segment_id for segment_id, one in seen.items() if one.missing()))
     rows = choose([one.row for one in facts.segments], lineage).counting
     start = head.log_start if head else rows[0].remote.base if rows else None
+    if head is None and committed is not None:
+        start = committed[0] if start is None else min(start, committed[0])
     counting = tuple(seen[row.remote.segment_id] for row in rows if start is None or row.remote.next_base > start)
     told_end = head.copied_to if head else None
-    ends = [end for end in (told_end, counting[-1].next_base if counting else None) if end is not None]
-    copied_to = max(ends, default=None)
+    ends = (told_end, counting[-1].next_base if counting else None, committed[1] if committed else None)
+    copied_to = max((end for end in ends if end is not None), default=None)
     findings = (
         *_missing(counting, start or 0),
         *_holes(counting, start, copied_to, behind=head is not None),

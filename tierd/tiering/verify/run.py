@@ -10,9 +10,9 @@ from tierd.base.errors import StartRefused
 from tierd.base.ids import Uuid
 from tierd.remote.limits import Urgency, now_urgent
 from tierd.remote.open import Bucket
-from tierd.tiering.options import TopicState
 from tierd.tiering.verify.coverage import LossEvidence
 from tierd.tiering.verify.facts import Judged, Seen, judge, seen_twice
+from tierd.tiering.verify.local_state import LocalState
 from tierd.tiering.verify.look import Archives, Place, read_facts, survey
 from tierd.tiering.verify.segment import check_count, check_segment, cost_of
 from tierd.tiering.verify.spending import Budget, Cost, CountedStore
@@ -37,7 +37,7 @@ class Report:
     """Documents of the whole bucket that cannot be read."""
     archive_id: str | None
     warnings: tuple[str, ...] = ()
-    """Topic files that are missing or out of date."""
+    """Topic files and heads that are missing or out of date."""
 
     @property
     def complete(self) -> bool:
@@ -73,10 +73,11 @@ class Verify:
         threads: int,
         keep: Callable[[Standing], None],
         report: Callable[[Progress], None],
-        unwritten: Sequence[TopicState] = (),
+        local: LocalState | None = None,
     ) -> None:
-        """*keep* is given each standing that is worth to be kept. For *unwritten* see `check_topic_files`."""
-        self._unwritten = unwritten
+        """*keep* is given each standing that is worth to be kept. The bucket is also compared with *local*."""
+        self._local = local or LocalState()
+        self._missing_heads: dict[Place, str] = {}
         self._store = CountedStore(bucket.store)
         self._bucket = replace(bucket, store=self._store)
         self._clock = clock
@@ -95,6 +96,7 @@ class Verify:
         """Raises NothingThere, RemoteUnavailable; what was found until then is kept."""
         self._keep(self._standing)  # a file that cannot be written is better known now than in an hour
         found = survey(self._bucket)
+        found = self._local.with_committed_places(found)
         if found.archive is None and not found.places and not found.problems:
             raise NothingThere(f"{self._bucket.url}: no archive and no segment lies there")
         try:
@@ -107,7 +109,7 @@ class Verify:
             self._standing,
             found.problems,
             archive_id,
-            tuple(check_topic_files(self._bucket.keys, found, self._unwritten)),
+            (*check_topic_files(self._bucket.keys, found, self._local.unwritten), *self._missing_heads.values()),
         )
 
     def _places(self, found: Archives, pool: ThreadPoolExecutor) -> None:
@@ -160,7 +162,10 @@ class Verify:
     ) -> bool:
         """False when the budget ended in it. With *forced_turn*, one segment is checked instead of the sample."""
         facts = read_facts(self._bucket, place, found.claims)
-        judged = judge(facts)
+        judged = judge(facts, self._local.committed.get(place))
+        if found.archive is not None and judged.counting and facts.head is None and facts.head_problem is None:
+            key = self._bucket.keys.head(place.topic, place.topic_id, place.partition)
+            self._missing_heads[place] = f"{place}: {key} is missing; a loss at either end of the log may go unnoticed"
         file = found.files.get(place.topic_id)
         evidence = LossEvidence.of(facts.head, {} if file is None else file.config)
         self._planned = self._store.cost
@@ -202,7 +207,7 @@ class Verify:
         """What is wrong is looked at once more, for an owner may have been at work."""
         structure = judged.findings
         if any(one.verdict is Verdict.FAILURE for one in (*structure, *findings)):
-            again = judge(read_facts(self._bucket, place, found.claims))
+            again = judge(read_facts(self._bucket, place, found.claims), self._local.committed.get(place))
             structure = seen_twice(judged, again)
             still = {one.name.segment_id for one in again.counting}
             findings = [one for one in findings if one.segment_id in still]

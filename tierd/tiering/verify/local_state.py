@@ -1,0 +1,37 @@
+"""What the catalog of a state directory expects to be in the bucket."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+from tierd.base.spans import Span
+from tierd.tiering.catalog import Catalog
+from tierd.tiering.lifecycle import CopyState
+from tierd.tiering.options import TopicState
+from tierd.tiering.verify.look import Archives, Place
+
+
+@dataclass(frozen=True, slots=True)
+class LocalState:
+    """Read it before the bucket, because a running daemon updates the bucket first."""
+
+    unwritten: Sequence[TopicState] = ()
+    """Topic changes that have not reached the bucket."""
+    committed: Mapping[Place, Span] = field(default_factory=dict)
+    """The offsets from the first to the last committed segment that retention has not released."""
+
+    def with_committed_places(self, found: Archives) -> Archives:
+        """Add the partitions that have no object left in the bucket."""
+        deleted = {topic_id for topic_id, file in found.files.items() if file.deleted_ms is not None}
+        places = {*found.places, *(place for place in self.committed if place.topic_id not in deleted)}
+        return replace(found, places=tuple(sorted(places)))
+
+
+def read_local_state(catalog: Catalog, *, is_owner: bool) -> LocalState:
+    """Only the owner's catalog lists what must be in the bucket. In other modes it is a cache that may be stale."""
+    committed = {}
+    for partition in catalog.partitions() if is_owner else ():
+        rows = catalog.segments(partition.part, CopyState.COPY_FINISHED)
+        if live := [row.remote for row in rows if row.released_ms is None and row.remote.size_bytes]:
+            place = Place(partition.topic, partition.part.topic_id, partition.part.partition)
+            committed[place] = max(live[0].base, partition.log_start or 0), live[-1].next_base
+    return LocalState(catalog.topics(dirty=True), committed)

@@ -89,3 +89,7 @@ def test_adopted_topic_with_a_long_name_reports_the_limit(tmp_path, minio_bucket
         daemon.kill()
         daemon.start()
         tiers.until("status names the limit after a restart", lambda: LIMIT in json.dumps(daemon.status()))
+        tiers.delete(daemon, "n" * length)
+        tiers.until(
+            "the deletion clears the failure", lambda: daemon.verb("copy", "--wait", expect=None).returncode == 0
+        )

@@ -9,9 +9,10 @@ from functools import partial
 
 from tierd.base.errors import DiskFull, RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
-from tierd.remote.errors import BucketFull, ClaimLost
+from tierd.remote.errors import BucketFull, ClaimLost, RequestRefused
 from tierd.remote.failures import Operation
 from tierd.remote.heads import Gap, Head, StoredHead, update_head
+from tierd.remote.key_limits import is_limit_error
 from tierd.remote.topics import TopicFile, put_topic
 from tierd.storage.setaside import SetAside
 from tierd.tiering.deletion import delete_head
@@ -182,6 +183,20 @@ class Publisher:
 
     # --- in a thread -------------------------------------------------------------------------------------------------
     def _write_topic(self, topic: TopicState) -> None:
+        try:
+            self._put_topic(topic)
+        except RequestRefused as error:
+            if not self._is_obsolete(topic.topic_id, error):
+                raise
+        self._state.catalog.topic_written(topic)
+
+    def _is_obsolete(self, topic_id: Uuid, error: Exception) -> bool:
+        """Whether the write concerns a deleted topic whose name is too long for the server: no such object exists."""
+        row = self._state.catalog.topic(topic_id)
+        is_deleted = row is not None and row[0].deleted_ms is not None
+        return is_deleted and isinstance(error, RequestRefused) and is_limit_error(error.key, error.code)
+
+    def _put_topic(self, topic: TopicState) -> None:
         bucket = self._state.bucket
         put_topic(
             bucket.store,
@@ -198,7 +213,6 @@ class Publisher:
             ),
             partial(self._keep, TopicPartition(topic.topic, 0), "topic.json"),
         )
-        self._state.catalog.topic_written(topic)
 
     def _write_head(self, part: PartitionId) -> None:
         catalog, bucket = self._state.catalog, self._state.bucket
@@ -220,7 +234,9 @@ class Publisher:
                 known=self._stored.pop(part, None),
                 on_rotten=partial(self._rotten, TopicPartition(row.topic, part.partition), part),
             )
-        except (TierdError, OSError):
+        except (TierdError, OSError) as error:
+            if self._is_obsolete(part.topic_id, error):
+                return
             catalog.touch_head(part)
             raise
         self._stored[part] = StoredHead(replace(stored.head, entries=()), stored.etag)

@@ -64,6 +64,7 @@ def test_relocate_from_a_directory_to_s3(tmp_path, capsys, moto_endpoint, monkey
         daemon.stop()
         assert tierd(capsys, "rebuild", *daemon.place).code == 0
         assert tierd(capsys, "verify", "--deep", *daemon.place).code == 0
+        assert relocate("--remote", f"{new.url}empty/").code == 4, "the stored endpoint is reached"
 
 
 def test_mistyped_bucket_name_is_shown_and_can_be_corrected(tmp_path, capsys, moto_endpoint):

@@ -47,20 +47,22 @@ def relocate(
     """Switch a stopped tierd to a complete copy of its archive, keeping topics, users and ACLs.
 
     The copy must have the same archive id and every object that the catalog lists, with the same size. Neither bucket
-    is modified. The stored endpoint, region and CA bundle are replaced by those given here.
+    is modified. A new URL without an endpoint uses the stored endpoint, region and CA bundle. Otherwise they are
+    replaced by those given here.
 
     Exit code 1 if the copy is incomplete, 4 if it is another archive or tierd is running.
     """
     settings = load(Options(config=config, data=data, state=state, remote=remote, sets=sets))
-    if settings.remote.url is None:
+    if (url := settings.remote.url) is None:
         raise Usage("no bucket given: pass the URL of the copy with --remote")
     if not (settings.state_dir / REGISTRY).exists():
         raise Usage(f"{settings.state_dir} is not a state directory: check --data, --state or -c")
+    settings = _on_same_server(settings)
     with (
         alone_in(settings.state_dir, "tierd is running: stop it first"),
         closing(Registry.open(settings.state_dir / REGISTRY)) as registry,
     ):
-        result = _check(settings, settings.remote.url, registry) | {"dry_run": dry_run}
+        result = _check(settings, url, registry) | {"dry_run": dry_run}
         if result["complete"] and not dry_run:
             remote_binding.record_remote(registry, settings.remote, claimed=True)
     if as_json:
@@ -68,6 +70,16 @@ def relocate(
     else:
         _show(result)
     return Exit.DONE if result["complete"] else Exit.FAILED
+
+
+def _on_same_server(settings: Settings) -> Settings:
+    """Apply the stored connection settings to a new URL for which no endpoint is configured."""
+    url, remote = settings.remote.url, settings.remote
+    without_url = settings.model_copy(update={"remote": remote.model_copy(update={"url": None})})
+    stored = remote_binding.with_stored_remote(without_url).remote
+    if stored.url == url or remote.s3.endpoint is not None:
+        return settings
+    return settings.model_copy(update={"remote": stored.model_copy(update={"url": url})})
 
 
 def _check(settings: Settings, url: str, registry: Registry) -> dict[str, Any]:

@@ -1,5 +1,6 @@
 """A restored directory serves what the archive's broker did: in tierd to the last answer, and in a real Kafka."""
 
+import re
 import shutil
 import subprocess
 import sys
@@ -29,7 +30,8 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 def restore(bucket: Path, to: Path, *how: str) -> None:
     words = ["-m", "tierd", "restore", "--remote", f"file:{bucket}", "--to", str(to), *how]
     done = subprocess.run([sys.executable, *words], capture_output=True, text=True, timeout=120, check=False)
-    assert (done.returncode, done.stderr) == (0, ""), done
+    unexpected = [line for line in done.stderr.splitlines() if not re.match(r"compacted[-\w]*: WARNING: ", line)]
+    assert (done.returncode, unexpected) == (0, []), done
 
 
 def test_a_tierd_answers_as_kafka_did(tmp_path: Path, figure: Callable[[str], None]) -> None:

@@ -1,5 +1,6 @@
 """Installs the lowest declared version of each runtime dependency, and runs the main path tests with them."""
 
+import os
 import subprocess
 import sys
 import tempfile
@@ -30,7 +31,8 @@ def main() -> int:
         subprocess.run([*install, *pinned, *TEST_REQUIREMENTS, "-e", str(ROOT)], check=True)  # noqa: S603
         # Old libraries emit deprecation warnings of their own.
         tests = [python, "-m", "pytest", "-q", "-o", "filterwarnings=", "tests/e2e/test_main_path.py"]
-        return subprocess.run(tests, cwd=ROOT, check=False).returncode  # noqa: S603
+        env = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
+        return subprocess.run(tests, cwd=ROOT, env=env, check=False).returncode  # noqa: S603
 
 
 if __name__ == "__main__":

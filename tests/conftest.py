@@ -60,9 +60,9 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
                     terminalreporter.write_line(str(text))
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def weed_server() -> Iterator["Weed"]:
-    """One SeaweedFS; each test makes buckets of its own."""
+    """One SeaweedFS per test file, because a long-lived one can start to spin. Each test creates its own buckets."""
     from kit import weed  # boto3 is slow to import, and most rooms' tests need none
 
     if weed.command() is None:
@@ -71,7 +71,7 @@ def weed_server() -> Iterator["Weed"]:
         yield server
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def weed_bucket(weed_server: "Weed") -> "Remotely":
     """For tests that are content with a prefix `below` it."""
     from kit.bucket import in_weed

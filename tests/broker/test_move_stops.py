@@ -32,6 +32,8 @@ from tierd.storage.directory import LogDirectory
 from tierd.storage.disk import PosixDisk
 from tierd.wire.errors import ErrorCode
 
+pytestmark = pytest.mark.slow
+
 _T = TypeVar("_T")
 TOPIC = Uuid(b"t" * 16)
 NAME = TopicPartition("t", 0)

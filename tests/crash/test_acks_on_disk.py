@@ -17,6 +17,8 @@ from tierd.broker.counters import Counters
 from tierd.broker.partition import Partition
 from tierd.storage.directory import LogDirectory
 
+pytestmark = pytest.mark.slow
+
 DISK = replace(SMALL, internal_segment_bytes=900, tierd_acks_durability="disk")
 PARTITIONS, CLIENTS, REQUESTS = 3, 5, 6
 

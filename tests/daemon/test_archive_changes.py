@@ -27,6 +27,8 @@ from tierd.remote.manifest import parse_manifest
 from tierd.storage.batch import walk
 from tierd.wire.errors import ErrorCode
 
+pytestmark = pytest.mark.slow
+
 PLAIN_END, TXN_END = 240, 216
 OFTEN = {"remote__refresh__interval__ms": 100}
 

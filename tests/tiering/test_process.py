@@ -27,6 +27,8 @@ from tierd.tiering.link import TierLink
 from tierd.tiering.options import Identity, TiererOptions
 from tierd.tiering.verbs import Outcome, VerbProgress
 
+pytestmark = pytest.mark.slow
+
 SETTINGS = TopicSettings(index_interval_bytes=512, local_retention_ms=None)
 
 

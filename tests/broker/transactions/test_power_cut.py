@@ -23,6 +23,8 @@ from tierd.storage.records import iter_records
 from tierd.wire.api import ApiKey
 from tierd.wire.errors import ErrorCode
 
+pytestmark = pytest.mark.slow
+
 PARTITIONS = 2
 OUTCOMES = (True, False, True)
 

@@ -19,6 +19,8 @@ from tierd.storage.records import iter_records
 from tierd.storage.timeindex import parse_time_index
 from tierd.storage.txnindex import parse_txn_index
 
+pytestmark = pytest.mark.slow
+
 SETTINGS = replace(COMPACTED, internal_segment_bytes=2000, delete_retention_ms=100)
 
 

@@ -15,6 +15,8 @@ from tierd.storage.progress import OpeningStopped, Progress
 from tierd.storage.snapshot import encode_snapshot
 from tierd.storage.timeindex import encode_time_entry
 
+pytestmark = pytest.mark.slow
+
 MANY = 10_000
 
 

@@ -18,6 +18,8 @@ from tierd.storage.log import Log
 from tierd.storage.snapshot import encode_snapshot
 from tierd.storage.view import Seed
 
+pytestmark = pytest.mark.slow
+
 TIERED = replace(SMALL, internal_segment_bytes=700, remote_storage_enable=True, file_delete_delay_ms=0)
 PRODUCER = 9
 

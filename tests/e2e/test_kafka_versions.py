@@ -8,7 +8,7 @@ from pathlib import Path
 import confluent_kafka
 import pytest
 
-from kit import kafka, traffic, trial
+from kit import kafka, traffic, transactions, trial
 from kit.bucket import Remotely
 from kit.daemon import running
 from kit.tiers import until
@@ -40,6 +40,16 @@ def read_all(address):
     return {level: read_to_end(address, TOPIC, PARTITIONS, level) for level in ISOLATION_LEVELS}
 
 
+def has_no_committed_offset(address):
+    """False also while a new broker is still creating or loading its offsets topic."""
+    try:
+        return traffic.committed_confluent(address, TOPIC, GROUP) < 0
+    except confluent_kafka.KafkaException as error:
+        if error.args[0].code() not in transactions.AGAIN:
+            raise
+        return False
+
+
 def write_workload(address):
     writer = TopicWriter(address, TOPIC, PARTITIONS)
     for codec in CODECS:
@@ -54,7 +64,7 @@ def write_workload(address):
     writer.write("active", USED_PARTITIONS, count=1, producer=producer)
     producer.commit_transaction(WAIT_S)
     with closing(confluent_kafka.Consumer({"bootstrap.servers": address, "group.id": GROUP})) as consumer:
-        assert traffic.committed_confluent(address, TOPIC, GROUP) < 0  # waits for the coordinator
+        until("the group coordinator has loaded", lambda: has_no_committed_offset(address), timeout_s=WAIT_S)
         consumer.commit(offsets=[confluent_kafka.TopicPartition(TOPIC, 0, COMMITTED_OFFSET)], asynchronous=False)
 
 

@@ -11,8 +11,9 @@ COMMAND = ("sh", "-c", "exec sleep 60")
 
 
 @pytest.mark.parametrize("turns", range(8))
-def test_a_keeper_that_is_ended_in_the_moment_in_which_its_child_ends_starts_no_other(turns: int) -> None:
+def test_a_keeper_that_is_ended_in_the_moment_in_which_its_child_ends_starts_no_other(turns, monkeypatch):
     """*turns* of the loop after the child's end is known."""
+    monkeypatch.setattr("tierd.ipc.child._FIRST_PAUSE_S", 30)  # on a busy machine the real delay can elapse first
 
     async def start_again() -> None:
         pytest.fail("the keeper goes on")

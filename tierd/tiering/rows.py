@@ -84,6 +84,11 @@ class CatalogSegment:
     """Objects of a failed or losing copy are not touched before."""
 
     @property
+    def has_all_records(self) -> bool:
+        """Whether it is known that every offset of the segment has a record."""
+        return self.records == self.remote.next_base - self.remote.base
+
+    @property
     def lacks_records(self) -> bool:
         """Whether it is known that some offsets of the segment have no record."""
         offsets = self.remote.next_base - self.remote.base

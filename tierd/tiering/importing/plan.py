@@ -27,7 +27,7 @@ class ArchivedLog:
     def spans(self, *, dense: bool = False) -> list[Span]:
         """The intact ranges; with *dense*, only those that have a record at every offset."""
         intact = (row for row in self.segments if row.remote.segment_id not in self.damaged)
-        return [(row.remote.base, row.remote.next_base) for row in intact if not dense or _is_dense(row)]
+        return [(row.remote.base, row.remote.next_base) for row in intact if not dense or row.has_all_records]
 
     @property
     def complete_to(self) -> int:
@@ -149,7 +149,7 @@ def _replacements(
     uploads = []
     for row in archived.segments:
         start, stop, damaged = row.remote.base, row.remote.next_base, row.remote.segment_id in archived.damaged
-        if stop <= log_start or (_is_dense(row) and not damaged):
+        if stop <= log_start or (row.has_all_records and not damaged):
             continue
         at = bisect_right(segments, start, key=lambda segment: segment.next_base)
         sources = segments[at : bisect_left(segments, stop, key=lambda segment: segment.base)]
@@ -161,10 +161,6 @@ def _replacements(
         if complete if damaged else may_have_more:
             uploads.append(upload)
     return uploads
-
-
-def _is_dense(row: CatalogSegment) -> bool:
-    return row.records == row.remote.next_base - row.remote.base
 
 
 def _report_holes(partition: SourcePartition, log: SourceLog, archived: ArchivedLog, plan: PartitionPlan) -> None:

@@ -159,7 +159,7 @@ def _partitions(survey: Survey, topic: ArchivedTopic) -> Iterator[PartitionPlan]
         part = PartitionId(topic.topic_id, number)
         rows = survey.catalog.segments(part, CopyState.COPY_FINISHED)
         segments = tuple(row.remote for row in rows if row.remote.next_base > shown.log_start)
-        complete = (row.remote for row in rows if row.records == row.remote.next_base - row.remote.base)
+        complete = (row.remote for row in rows if row.has_all_records)
         yield PartitionPlan(
             source=part,
             source_topic=segments[0].topic if segments else topic.name,

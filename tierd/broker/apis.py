@@ -15,13 +15,13 @@ from tierd.broker.directory_apis import (
     DescribeLogDirs,
     ListPartitionReassignments,
 )
-from tierd.broker.dispatch import ControlHandler
 from tierd.broker.entrances import Advertised
 from tierd.broker.group_ports import OneNode, once_settled
 from tierd.broker.groups.admin import GroupAdmin
 from tierd.broker.groups.consumer.handlers import ConsumerHandlers
 from tierd.broker.groups.consumer.mixed import MixedGroups
 from tierd.broker.groups.handlers import GroupHandlers
+from tierd.broker.handler_types import ControlHandler
 from tierd.broker.list_offsets import ListOffsets
 from tierd.broker.metadata import Metadata
 from tierd.broker.node_apis import ElectLeaders, ListConfigResources, OffsetForLeaderEpoch

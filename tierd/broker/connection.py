@@ -12,7 +12,6 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Protocol
 
 from tierd.base.session import Session
-from tierd.broker.fetch_again import FetchAgain
 from tierd.broker.host import Host, Sock, Swept
 from tierd.broker.receiving import Got, Incoming
 from tierd.broker.sending import Outgoing, Pumped, ReadFailed, Reply, release
@@ -32,6 +31,13 @@ class Serve(Protocol):
     """Answers one frame. The frame is valid until it returns; after `hold_frame`, until `frame_read` or the answer."""
 
     def __call__(self, frame: memoryview, connection: "Connection") -> Answer: ...
+
+
+class FastPath(Protocol):
+    """Serves a request that has the same shape as the previous one on its connection."""
+
+    def answer(self, frame: memoryview, session: Session) -> Reply | None:
+        """Return the response, or None if the request must take the normal path."""
 
 
 class CloseQuietly(Exception):
@@ -85,7 +91,7 @@ class Connection:
         """Whether its client is a user whose password is kept here."""
         self.produced: ProduceShapes | None = None
         """What the Produce requests of this client look like, once it has sent one."""
-        self.fetched: FetchAgain | None = None
+        self.fetched: FastPath | None = None
         """What its last Fetch was like, if it was of a common form."""
         self.swept = Swept()
 

@@ -5,7 +5,7 @@ served meanwhile. Few at a time: what is read takes many times the memory of its
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 from kio.static.protocol import RequestPayload, ResponsePayload
@@ -14,6 +14,7 @@ from tierd.broker.api_versions import api_versions
 from tierd.broker.connection import Answer, Connection
 from tierd.broker.counters import Counters
 from tierd.broker.fetch import Fetch
+from tierd.broker.handler_types import ControlHandler
 from tierd.broker.listings import LONG_ROWS, Listings
 from tierd.broker.produce import Produce
 from tierd.broker.sending import Reply
@@ -23,9 +24,6 @@ from tierd.wire.errors import BadFrame, ErrorCode
 from tierd.wire.fetch import FetchRequest, decode_fetch
 from tierd.wire.header import RequestHeader, parse_request_header
 from tierd.wire.produce_shape import ProduceShapes
-
-ControlHandler = Callable[[RequestHeader, Any], Awaitable[Mapping[str, object] | ResponsePayload]]
-"""Answers a decoded request with a response of its version, or with plain values for `make_response`."""
 
 LONG_BYTES = 16 * 1024
 """A request above this is read by a thread."""

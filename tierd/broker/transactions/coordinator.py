@@ -10,6 +10,7 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
+from tierd.base.backoff import Backoff
 from tierd.base.clock import Clock
 from tierd.base.ids import TopicPartition
 from tierd.base.logs import Doubling
@@ -29,8 +30,7 @@ EXPIRY_MS: Final = 3_600_000
 """How often ids that nobody uses are looked for, as in Kafka."""
 MARKERS_WAIT_S: Final = 0.1
 """How long an answer to EndTxn waits for the markers, so that the next transaction need not be told to come again."""
-FIRST_RETRY_S, LAST_RETRY_S = 0.1, 10.0
-"""Between two tries to write markers."""
+_MARKER_BACKOFF: Final = Backoff(initial_ms=100, max_ms=10_000)
 
 _DONE: Final = frozenset({ErrorCode.NONE, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.INVALID_PRODUCER_EPOCH})
 """The last one: a later epoch has written there, so what was open is ended, by a tool say. As in Kafka."""
@@ -184,7 +184,7 @@ class Transactions:
 
     async def _retried(self, transactional_id: str, step: Callable[[], Coroutine[Any, Any, None]]) -> bool:
         """Until it succeeds; False when the coordinator was closed before: the next start goes on."""
-        pause_s = FIRST_RETRY_S
+        delays_s = _MARKER_BACKOFF.delays_s()
         while not self._stopped.is_set():
             try:
                 await step()
@@ -193,8 +193,7 @@ class Transactions:
             else:
                 self._failures.well(transactional_id)
                 return True
-            await _wait(self._stopped, pause_s)
-            pause_s = min(2 * pause_s, LAST_RETRY_S)
+            await _wait(self._stopped, next(delays_s))
         return False
 
     # time

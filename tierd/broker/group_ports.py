@@ -6,8 +6,7 @@ from typing import Any
 from tierd.base.ids import NO_ID, Uuid
 from tierd.broker.connection import CloseQuietly
 from tierd.broker.entrances import Advertised
-from tierd.broker.groups.consumer.model import Layout
-from tierd.broker.groups.handlers import Handler
+from tierd.broker.groups.ports import Handler, Layout
 from tierd.broker.internal_topic import InternalTopic
 from tierd.broker.partitions import Partitions
 from tierd.storage.errors import StorageFailed

@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator, Callable, Iterable
 
 from tierd.base.errors import CorruptFile, DiskFull
 from tierd.base.ids import Uuid
-from tierd.broker.groups.consumer.model import Layout
+from tierd.broker.groups.ports import Layout
 from tierd.storage.batch import patch, walk
 
 

@@ -20,8 +20,7 @@ from tierd.base.session import Session
 from tierd.broker.operations import Operation
 from tierd.broker.parts import Parts
 from tierd.broker.security.acls import Kind
-from tierd.broker.security.asking import Denied
-from tierd.broker.security.audit import Audit, AuditFile
+from tierd.broker.security.audit import Audit, AuditFile, Denied
 from tierd.broker.security.audited import audited
 from tierd.config.access import Access
 from tierd.wire.api import ApiKey

@@ -10,10 +10,9 @@ from tierd.broker.groups.codec import CommitKey
 from tierd.broker.groups.coordinator import Coordinator
 from tierd.broker.groups.embedded import CONSUMER
 from tierd.broker.groups.errors import NotReady
-from tierd.broker.groups.handlers import Handler
 from tierd.broker.groups.machine import Group
 from tierd.broker.groups.model import Member, State
-from tierd.broker.groups.ports import Topics
+from tierd.broker.groups.ports import Fields, Handler, Topics
 from tierd.broker.groups.shard import Shard
 from tierd.broker.groups.subscribed import reads
 from tierd.broker.operations import GROUP_OPERATIONS, NOT_ASKED
@@ -21,8 +20,6 @@ from tierd.broker.turns import in_turns
 from tierd.wire.api import ApiKey
 from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader
-
-Fields = dict[str, object]
 
 _CLASSIC, _CONSUMER = "classic", "consumer"
 _A_TURN: Final = 50

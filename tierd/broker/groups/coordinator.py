@@ -9,11 +9,11 @@ import itertools
 import logging
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import replace
+from typing import Protocol
 
 from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
 from tierd.base.ids import Uuid
-from tierd.broker.groups import weight
 from tierd.broker.groups.alarms import Alarms
 from tierd.broker.groups.codec import (
     CommitKey,
@@ -27,14 +27,21 @@ from tierd.broker.groups.consumer.model import ConsumerState
 from tierd.broker.groups.consumer.records import difference
 from tierd.broker.groups.errors import GroupTooLarge, NotReady
 from tierd.broker.groups.machine import Group
-from tierd.broker.groups.memory import GroupMemory
+from tierd.broker.groups.memory import (
+    Commits,
+    GroupMemory,
+    commit_bytes,
+    commits_bytes,
+    least_bytes,
+    offsets_bytes,
+    offsets_growth_bytes,
+)
 from tierd.broker.groups.model import Action, GroupLimits, Join, JoinAnswer, Persist, StoredGroup, SyncAnswer
-from tierd.broker.groups.ports import OFFSETS_TOPIC, OffsetsLog
+from tierd.broker.groups.ports import OFFSETS_TOPIC
 from tierd.broker.groups.replay import GroupReplay
 from tierd.broker.groups.shard import Shard
-from tierd.broker.groups.weight import Commits
 from tierd.broker.key_hash import partition_of
-from tierd.broker.loading import Loading, read_all
+from tierd.broker.loading import Loading, OwnLog, read_all
 from tierd.storage.batch import encode_batch
 from tierd.storage.errors import ProducerFenced
 from tierd.storage.header import TRANSACTIONAL
@@ -50,6 +57,29 @@ _FORGET_AT_A_TIME = 500
 Answer = JoinAnswer | SyncAnswer
 Row = tuple[bytes, bytes | None]
 """Key and value; None deletes."""
+
+
+class OffsetsLog(OwnLog, Protocol):
+    """The topic `__consumer_offsets`. Loop thread only."""
+
+    @property
+    def max_batch_bytes(self) -> int:
+        """Largest batch that one group may fill: the topic's max.message.bytes."""
+
+    def count(self) -> int | None:
+        """Its number of partitions; None while it does not exist."""
+
+    async def ensure(self) -> int:
+        """Its number of partitions; makes the topic when it is not there. Raises TierdError."""
+
+    def append(self, partition: int, batch: bytes) -> object:
+        """Append one batch, as safe as acks=all.
+
+        Raises ProducerFenced when a transaction's producer has gone on to a later epoch, TierdError.
+        """
+
+    def end(self, partition: int) -> int:
+        """The offset after its last record. Raises TierdError."""
 
 
 class Coordinator:
@@ -117,11 +147,11 @@ class Coordinator:
             log.error("group not readable", extra={"partition": replay.where, "error": why})
         shard = Shard(index, pending=replay.pending, damaged=replay.without_damaged())
         held = replay.pending.commits()
-        self.memory.held_bytes += sum(weight.commit_bytes(key.topic, commit) for key, commit in held)
+        self.memory.held_bytes += sum(commit_bytes(key.topic, commit) for key, commit in held)
         for key, commit in replay.commits.items():
             shard.commits.setdefault(key.group, {})[key.topic, key.partition] = commit
         for group_id, commits in shard.commits.items():
-            self.memory.held_bytes += weight.offsets_bytes(group_id) + weight.commits_bytes(commits, commits)
+            self.memory.held_bytes += offsets_bytes(group_id) + commits_bytes(commits, commits)
         for group_id, stored in replay.groups.items():
             self.arm(shard, self._stored(shard, group_id, stored))
         for group_id, state in replay.consumers.groups.items():
@@ -218,7 +248,7 @@ class Coordinator:
     def commit(self, shard: Shard, group_id: str, commits: Commits) -> None:
         """Write offsets, then let them be seen. Raises NotReady, NoRoom, GroupTooLarge; then none of them holds."""
         self.check_number(group_id, len(commits))
-        growth_bytes = weight.growth_bytes(group_id, shard.commits.get(group_id), commits)
+        growth_bytes = offsets_growth_bytes(group_id, shard.commits.get(group_id), commits)
         self.memory.take(growth_bytes, group_id)
         try:
             written_at = self.write(shard, self.commit_rows(group_id, commits), self.most_record_bytes)
@@ -231,7 +261,7 @@ class Coordinator:
 
     def check_number(self, group_id: str, count: int) -> None:
         """Raises GroupTooLarge when so many offsets do not fit one batch, however short they are."""
-        if weight.least_bytes(group_id, count) > self.most_record_bytes:
+        if least_bytes(group_id, count) > self.most_record_bytes:
             raise GroupTooLarge(f"{count} offsets, {OFFSETS_TOPIC} takes {self.most_record_bytes} bytes at a time")
 
     async def forget_topic(self, topic: str, topic_id: Uuid) -> int:
@@ -280,9 +310,9 @@ class Coordinator:
         known = commits.pop((key.topic, key.partition), None)
         if known is not None and not commits:
             del shard.commits[key.group]
-            self.memory.held_bytes -= weight.offsets_bytes(key.group)
+            self.memory.held_bytes -= offsets_bytes(key.group)
         for commit in (known, *shard.pending.drop(key)):
-            self.memory.held_bytes -= 0 if commit is None else weight.commit_bytes(key.topic, commit)
+            self.memory.held_bytes -= 0 if commit is None else commit_bytes(key.topic, commit)
 
     def commit_rows(self, group_id: str, commits: Commits) -> list[Row]:
         return [

@@ -13,8 +13,7 @@ from typing import Protocol
 from tierd.base.errors import TierdError
 from tierd.base.ids import NO_ID
 from tierd.broker.groups.codec import Commit
-from tierd.broker.groups.coordinator import Coordinator
-from tierd.broker.groups.ports import OffsetsLog
+from tierd.broker.groups.coordinator import Coordinator, OffsetsLog
 from tierd.broker.groups.shard import Shard
 from tierd.remote.failures import Failure, Operation
 from tierd.remote.groups import GroupFile, GroupOffset, GroupOffsets, encode_groups

@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import uuid
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
 from tierd.broker.groups.consumer.mixed import MixedGroups
@@ -12,7 +12,7 @@ from tierd.broker.groups.errors import GroupTooLarge, NoRoom, NotReady
 from tierd.broker.groups.machine import Group
 from tierd.broker.groups.model import Join, JoinAnswer, Sync, SyncAnswer
 from tierd.broker.groups.offset_handlers import OffsetHandlers
-from tierd.broker.groups.ports import Nodes, Topics
+from tierd.broker.groups.ports import Fields, Handler, Nodes, Topics
 from tierd.broker.groups.shard import Shard
 from tierd.broker.groups.txn_offsets import TxnOffsets
 from tierd.broker.transactions.ports import Verifier
@@ -23,8 +23,6 @@ from tierd.wire.header import RequestHeader
 
 log = logging.getLogger(__name__)
 
-Fields = dict[str, object]
-Handler = Callable[[RequestHeader, Any], Awaitable[Mapping[str, object]]]
 
 _Found = tuple[Shard, Group] | Shard | ErrorCode
 """A shard alone: the group is one of the consumer protocol."""

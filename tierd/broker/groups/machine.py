@@ -7,7 +7,6 @@ Invariants:
 - `wake_ms` is never later than the earliest deadline: heartbeats only move deadlines back, so it may be earlier.
 """
 
-from tierd.broker.groups import weight
 from tierd.broker.groups.model import (
     NEXT,
     Action,
@@ -30,6 +29,10 @@ from tierd.broker.groups.vote import Ballots, common_protocols, vote
 from tierd.wire.errors import ErrorCode
 
 _FOLLOWER_ASSIGNS_BYTES = 4096
+# Memory estimates: the measured sizes of the Python objects, rounded up.
+_GROUP_BYTES, _MEMBER_BYTES, _PENDING_BYTES, _PROTOCOL_BYTES = 1024, 640, 256, 160
+_STORED_MEMBER_BYTES = 24
+"""Size of a member's length prefixes and timeouts in the group metadata record."""
 
 
 class Group:
@@ -230,23 +233,23 @@ class Group:
 
     def held_bytes(self) -> int:
         """What the group takes in memory, by the reckoning of `weight`."""
-        pending = sum(weight.PENDING_BYTES + len(member_id) for member_id in self._pending)
-        members = sum(weight.held_bytes(member, member.id) + len(member.assignment) for member in self.members.values())
-        return weight.GROUP_BYTES + len(self.id) + pending + members
+        pending = sum(_PENDING_BYTES + len(member_id) for member_id in self._pending)
+        members = sum(_member_bytes(member, member.id) + len(member.assignment) for member in self.members.values())
+        return _GROUP_BYTES + len(self.id) + pending + members
 
     def growth_bytes(self, ask: Join) -> int:
         """What the group takes more once *ask* is granted; negative where it takes less."""
         if not ask.member_id and ask.instance_id is None and ask.id_required:
-            return weight.PENDING_BYTES + len(ask.fresh_id)
+            return _PENDING_BYTES + len(ask.fresh_id)
         known = self._asker(ask)
-        before = 0 if known is None else weight.held_bytes(known, known.id)
-        return weight.held_bytes(ask, ask.member_id or ask.fresh_id) - before
+        before = 0 if known is None else _member_bytes(known, known.id)
+        return _member_bytes(ask, ask.member_id or ask.fresh_id) - before
 
     def stored_bytes(self, ask: Join) -> int:
         """How large the group's record gets, before the leader assigns anything, when *ask* is granted."""
         known = self._asker(ask)
-        others = sum(weight.stored_bytes(member, member.id) for member in self.members.values() if member is not known)
-        return others + weight.stored_bytes(ask, ask.member_id or ask.fresh_id)
+        others = sum(_member_record_bytes(member, member.id) for member in self.members.values() if member is not known)
+        return others + _member_record_bytes(ask, ask.member_id or ask.fresh_id)
 
     # joining
 
@@ -589,3 +592,19 @@ class Group:
     def _become(self, state: State) -> None:
         assert state in NEXT[self.state], f"group {self.id}: {self.state} -> {state}"
         self.state = state
+
+
+def _member_bytes(member: Member | Join, member_id: str) -> int:
+    """Estimate the memory of a member, excluding its assignment."""
+    protocol_bytes = sum(_PROTOCOL_BYTES + len(name) + len(metadata) for name, metadata in member.protocols)
+    return _MEMBER_BYTES + _identifier_bytes(member, member_id) + protocol_bytes
+
+
+def _member_record_bytes(member: Member | Join, member_id: str) -> int:
+    """Return a member's size in the group record with its largest protocol, excluding its assignment."""
+    metadata_bytes = max((len(metadata) for _, metadata in member.protocols), default=0)
+    return _STORED_MEMBER_BYTES + _identifier_bytes(member, member_id) + metadata_bytes
+
+
+def _identifier_bytes(member: Member | Join, member_id: str) -> int:
+    return len(member_id) + len(member.instance_id or "") + len(member.client_id) + len(member.client_host)

@@ -1,10 +1,18 @@
 """What all groups together take in memory, as `weight` counts it, and the bound that they share."""
 
-from collections.abc import Callable
-from typing import Protocol
+from collections.abc import Callable, Iterable, Mapping
+from typing import Final, Protocol
 
+from tierd.broker.groups.codec import Commit
 from tierd.broker.groups.errors import NoRoom
 from tierd.broker.groups.model import GroupLimits
+
+_COMMIT_BYTES: Final = 400
+_LEAST_COMMIT_BYTES: Final = 41
+"""Of the record of an offset, without the group's name."""
+
+Commits = Mapping[tuple[str, int], Commit]
+"""By topic and partition."""
 
 
 class Counted(Protocol):
@@ -44,3 +52,28 @@ class GroupMemory:
         now_bytes = group.held_bytes()
         self.held_bytes += now_bytes - group.counted_bytes
         group.counted_bytes = now_bytes
+
+
+def commits_bytes(commits: Commits, places: Iterable[tuple[str, int]]) -> int:
+    """What those of *commits* take that are at *places*."""
+    return sum(commit_bytes(place[0], commits[place]) for place in places if place in commits)
+
+
+def offsets_growth_bytes(group_id: str, known: Commits | None, new: Commits) -> int:
+    """How much more the group's offsets take with *new*; *known*: those that it has, if any."""
+    more = commits_bytes(new, new) - commits_bytes(known or {}, new)
+    return more + (offsets_bytes(group_id) if known is None else 0)
+
+
+def least_bytes(group_id: str, count: int) -> int:
+    """What the records of so many offsets take at least."""
+    return count * (_LEAST_COMMIT_BYTES + len(group_id))
+
+
+def commit_bytes(topic: str, commit: Commit) -> int:
+    return _COMMIT_BYTES + len(topic) + len(commit.metadata)
+
+
+def offsets_bytes(group_id: str) -> int:
+    """What a group takes that only keeps offsets."""
+    return _COMMIT_BYTES + len(group_id)

@@ -10,7 +10,7 @@ from tierd.broker.groups.codec import Commit, CommitKey
 from tierd.broker.groups.consumer.model import Place
 from tierd.broker.groups.coordinator import Coordinator
 from tierd.broker.groups.errors import GroupTooLarge, NoRoom, NotReady
-from tierd.broker.groups.ports import Topics
+from tierd.broker.groups.ports import Fields, Topics
 from tierd.broker.groups.shard import Shard
 from tierd.broker.turns import in_turns
 from tierd.wire.errors import ErrorCode
@@ -18,7 +18,6 @@ from tierd.wire.header import RequestHeader
 
 log = logging.getLogger(__name__)
 
-Fields = dict[str, object]
 Errors = dict[tuple[str, int], ErrorCode]
 """By topic and partition."""
 

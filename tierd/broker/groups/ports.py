@@ -1,36 +1,23 @@
 """What groups need of the broker around them."""
 
-from collections.abc import Collection
-from typing import Final, Protocol
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from typing import Any, Final, NamedTuple, Protocol
 
 from tierd.base.ids import Uuid
-from tierd.broker.groups.consumer.model import Layout
-from tierd.broker.loading import OwnLog
+from tierd.wire.header import RequestHeader
 
 OFFSETS_TOPIC: Final = "__consumer_offsets"
 
+Fields = dict[str, object]
+"""The fields of a response, for `wire.control.make_response`."""
+Handler = Callable[[RequestHeader, Any], Awaitable[Mapping[str, object]]]
 
-class OffsetsLog(OwnLog, Protocol):
-    """The topic `__consumer_offsets`. Loop thread only."""
 
-    @property
-    def max_batch_bytes(self) -> int:
-        """Largest batch that one group may fill: the topic's max.message.bytes."""
+class Layout(NamedTuple):
+    """A topic as it is now."""
 
-    def count(self) -> int | None:
-        """Its number of partitions; None while it does not exist."""
-
-    async def ensure(self) -> int:
-        """Its number of partitions; makes the topic when it is not there. Raises TierdError."""
-
-    def append(self, partition: int, batch: bytes) -> object:
-        """Append one batch, as safe as acks=all.
-
-        Raises ProducerFenced when a transaction's producer has gone on to a later epoch, TierdError.
-        """
-
-    def end(self, partition: int) -> int:
-        """The offset after its last record. Raises TierdError."""
+    topic_id: Uuid
+    partitions: int
 
 
 class Topics(Protocol):

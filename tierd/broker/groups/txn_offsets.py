@@ -5,8 +5,8 @@ from typing import Any
 from tierd.base.ids import TopicPartition
 from tierd.broker.groups.coordinator import Coordinator
 from tierd.broker.groups.errors import GroupTooLarge, NoRoom, NotReady
-from tierd.broker.groups.offset_handlers import Fields, OffsetHandlers, Wanted, committed, not_kept
-from tierd.broker.groups.ports import OFFSETS_TOPIC
+from tierd.broker.groups.offset_handlers import OffsetHandlers, Wanted, committed, not_kept
+from tierd.broker.groups.ports import OFFSETS_TOPIC, Fields
 from tierd.broker.groups.shard import Shard
 from tierd.broker.groups.txn_store import TransactionalOffsets
 from tierd.broker.transactions.codes import told

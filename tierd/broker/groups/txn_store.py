@@ -3,13 +3,16 @@
 from dataclasses import replace
 
 from tierd.base.errors import TierdError
-from tierd.broker.groups import weight
 from tierd.broker.groups.codec import Commit, CommitKey
 from tierd.broker.groups.coordinator import Coordinator
 from tierd.broker.groups.errors import NotReady
+from tierd.broker.groups.memory import (
+    Commits,
+    commit_bytes,
+    offsets_growth_bytes,
+)
 from tierd.broker.groups.pending import holds
 from tierd.broker.groups.shard import Shard
-from tierd.broker.groups.weight import Commits
 
 
 class TransactionalOffsets:
@@ -25,9 +28,9 @@ class TransactionalOffsets:
         """
         self._coordinator.check_number(group_id, len(commits))
         places = {place: CommitKey(group_id, *place) for place in commits}
-        grown_bytes = sum(weight.commit_bytes(place[0], commit) for place, commit in commits.items())
+        grown_bytes = sum(commit_bytes(place[0], commit) for place, commit in commits.items())
         known = [shard.pending.get(producer[0], key) for key in places.values()]
-        growth_bytes = grown_bytes - sum(weight.commit_bytes(p[0], c) for p, c in zip(places, known, strict=True) if c)
+        growth_bytes = grown_bytes - sum(commit_bytes(p[0], c) for p, c in zip(places, known, strict=True) if c)
         self._coordinator.memory.take(growth_bytes, group_id)
         try:
             most_bytes = self._coordinator.most_record_bytes
@@ -52,14 +55,14 @@ class TransactionalOffsets:
         shard = self._coordinator.loaded(partition)
         assert shard is not None
         for key, committed in shard.pending.take(producer_id).items():
-            self._coordinator.memory.held_bytes -= weight.commit_bytes(key.topic, committed)
+            self._coordinator.memory.held_bytes -= commit_bytes(key.topic, committed)
             if commit:
                 self._let_be_seen(shard, key, committed)
 
     def _let_be_seen(self, shard: Shard, key: CommitKey, committed: Commit) -> None:
         place = key.topic, key.partition
         if holds(shard.commits.get(key.group, {}).get(place), committed):
-            self._coordinator.memory.held_bytes += weight.growth_bytes(
+            self._coordinator.memory.held_bytes += offsets_growth_bytes(
                 key.group, shard.commits.get(key.group), {place: committed}
             )
             shard.commits.setdefault(key.group, {})[place] = committed

@@ -1,12 +1,12 @@
 """One client and one request: what its sender may do, as far as it has asked."""
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
 from typing import Final
 
 from tierd.base.session import Session
 from tierd.broker.operations import Operation, bits
-from tierd.broker.security.acls import CLUSTER_NAME, Acl, Kind
+from tierd.broker.security.acls import CLUSTER_NAME, Kind
+from tierd.broker.security.audit import Denied
 from tierd.broker.security.matcher import Asked, Rules, Verdict
 from tierd.wire.header import RequestHeader
 
@@ -69,17 +69,6 @@ class Rights:
         if len(topic) <= _LONGEST:
             known[topic] = allowed
         return allowed
-
-
-@dataclass(frozen=True, slots=True)
-class Denied:
-    """Something that a client asked for and may not do. *by*: the rule that says so, if one does."""
-
-    header: RequestHeader
-    operation: Operation
-    kind: Kind
-    name: str
-    by: Acl | None
 
 
 class Asking:

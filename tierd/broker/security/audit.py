@@ -8,15 +8,17 @@ import logging
 import os
 from collections.abc import Coroutine, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from datetime import UTC, datetime
+from enum import Enum
 from pathlib import Path
-from typing import Any, Final, Protocol, TextIO, TypeVar
+from typing import Any, Final, TextIO, TypeVar
 
 from tierd.base.clock import Clock
 from tierd.base.logs import Doubling
 from tierd.base.session import Session
 from tierd.broker.ongoing import Ongoing
-from tierd.broker.security.asking import Denied
+from tierd.broker.operations import Operation
 from tierd.wire.api import ApiKey
 from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader
@@ -35,9 +37,15 @@ _LAST_ACTS_S: Final = 5.0
 _T = TypeVar("_T")
 
 
-class Sink(Protocol):
-    def write(self, line: str) -> None:
-        """One line, without its end. Never raises: what is told has been done already."""
+@dataclass(frozen=True, slots=True)
+class Denied:
+    """An operation that the authorizer denied. *by* is the DENY ACL, or None if no ACL allowed the operation."""
+
+    header: RequestHeader
+    operation: Operation
+    kind: Enum
+    name: str
+    by: object | None
 
 
 class AuditFile:

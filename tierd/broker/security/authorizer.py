@@ -12,7 +12,8 @@ from tierd.base.session import Principal, Session
 from tierd.broker.ongoing import Ongoing
 from tierd.broker.registry import Registry
 from tierd.broker.security.acls import Acl, AclFilter
-from tierd.broker.security.asking import Asking, Denied, Rights
+from tierd.broker.security.asking import Asking, Rights
+from tierd.broker.security.audit import Denied
 from tierd.broker.security.matcher import Rules
 from tierd.wire.header import RequestHeader
 

@@ -9,7 +9,8 @@ from typing import Any, Final
 
 from tierd.broker.operations import Operation
 from tierd.broker.security.acls import Kind
-from tierd.broker.security.asking import Asking, Denied, Rights
+from tierd.broker.security.asking import Asking, Rights
+from tierd.broker.security.audit import Denied
 from tierd.broker.security.guarding import Guard, Handler
 from tierd.broker.security.matcher import Rules, Verdict
 from tierd.wire.api import ApiKey

@@ -7,8 +7,7 @@ from typing import Any, Final
 
 from tierd.base.errors import DiskFull
 from tierd.base.ids import NO_ID, TopicPartition
-from tierd.broker.groups.handlers import Handler
-from tierd.broker.groups.ports import OFFSETS_TOPIC, Topics
+from tierd.broker.groups.ports import OFFSETS_TOPIC, Fields, Handler, Topics
 from tierd.broker.key_hash import partition_of
 from tierd.broker.transactions.codes import told
 from tierd.broker.transactions.coordinator import Transactions
@@ -22,7 +21,6 @@ from tierd.wire.header import RequestHeader
 
 log = logging.getLogger(__name__)
 
-Fields = dict[str, object]
 Errors = Mapping[TopicPartition, ErrorCode]
 
 _BATCHED_FROM: Final = 4

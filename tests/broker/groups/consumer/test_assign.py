@@ -5,7 +5,8 @@ from hypothesis import strategies as st
 
 from tierd.base.ids import Uuid
 from tierd.broker.groups.consumer.assign import assign, assignor_of
-from tierd.broker.groups.consumer.model import ConsumerMember, Layout, Places
+from tierd.broker.groups.consumer.model import ConsumerMember, Places
+from tierd.broker.groups.ports import Layout
 
 IDS = {f"t{n}": Uuid(bytes([n + 1]) * 16) for n in range(4)}
 

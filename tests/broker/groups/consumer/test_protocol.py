@@ -5,9 +5,10 @@ import random
 import pytest
 
 from tierd.base.ids import Uuid
-from tierd.broker.groups.consumer.model import JOINING, NOTHING, Beat, ConsumerState, Layout, Places, Refused
+from tierd.broker.groups.consumer.model import JOINING, NOTHING, Beat, ConsumerState, Places, Refused
 from tierd.broker.groups.consumer.records import ConsumerReplay, difference
 from tierd.broker.groups.consumer.rules import beaten, left, without
+from tierd.broker.groups.ports import Layout
 from tierd.wire.errors import ErrorCode
 
 TOPICS = ("t0", "t1", "t2")

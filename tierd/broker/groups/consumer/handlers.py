@@ -13,8 +13,7 @@ from tierd.broker.groups.consumer.model import AWAY, JOINING, LEAVING, NOTHING, 
 from tierd.broker.groups.consumer.patterns import check_pattern
 from tierd.broker.groups.coordinator import Coordinator
 from tierd.broker.groups.errors import NotReady
-from tierd.broker.groups.handlers import Handler
-from tierd.broker.groups.ports import Topics
+from tierd.broker.groups.ports import Fields, Handler, Topics
 from tierd.broker.operations import GROUP_OPERATIONS, NOT_ASKED
 from tierd.broker.turns import in_turns
 from tierd.wire.api import ApiKey
@@ -23,7 +22,6 @@ from tierd.wire.header import RequestHeader
 
 log = logging.getLogger(__name__)
 
-Fields = dict[str, object]
 
 _NAMES_ITSELF_FROM: Final = 1
 """Before, a member that joins is given its id."""

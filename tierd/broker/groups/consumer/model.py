@@ -6,11 +6,12 @@ All are immutable: a step makes a new state, and what is to be written is the di
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum
-from typing import Final, NamedTuple
+from typing import Final
 
 from tierd.base.errors import TierdError
 from tierd.base.ids import Uuid
 from tierd.broker.groups.model import Protocols
+from tierd.broker.groups.ports import Layout
 from tierd.wire.errors import ErrorCode
 
 Place = tuple[Uuid, int]
@@ -20,13 +21,6 @@ NOTHING: Final[Places] = frozenset()
 
 JOINING, LEAVING, AWAY = 0, -1, -2
 """Member epochs that say so; AWAY is a static member that will be back."""
-
-
-class Layout(NamedTuple):
-    """A topic as it is now."""
-
-    topic_id: Uuid
-    partitions: int
 
 
 Layouts = Callable[[str], Layout | None]

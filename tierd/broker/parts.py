@@ -34,8 +34,7 @@ from tierd.broker.registry import Registry
 from tierd.broker.remote_reads import RemoteReads
 from tierd.broker.repairing import RepairThread
 from tierd.broker.sasl.users import Users
-from tierd.broker.security.asking import Denied
-from tierd.broker.security.audit import Audit, AuditFile, AuditLog
+from tierd.broker.security.audit import Audit, AuditFile, AuditLog, Denied
 from tierd.broker.security.authorizer import Authorizer
 from tierd.broker.security.export import AccessExport, AccessTier
 from tierd.broker.security.quotas import Quotas

@@ -31,7 +31,7 @@ from tierd.storage.snapshot import parse_snapshot
 from tierd.tiering.catalog import Catalog
 from tierd.tiering.lifecycle import CopyState
 from tierd.tiering.options import OpenRequest, TiererOptions
-from tierd.tiering.state import COMMIT_WITHIN_MS
+from tierd.tiering.ownership import COMMIT_WITHIN_MS
 from tierd.tiering.tierer import Tierer
 from tierd.tiering.verbs import Outcome
 

@@ -146,11 +146,11 @@ def test_failing_ownership_check_is_reported_and_keeps_the_claim(tmp_path):
         await opened(bench)
         await bench.copy()
         fail(bench, "list", KEYS.owner_folder)
-        assert not await bench.tierer.state.owned()
+        assert not await bench.tierer.state.ownership.verify()
         assert reported(bench) == [(Operation.CLAIM, "bucket", str(REFUSAL))]
         assert bench.tierer.state.claim.state is ClaimState.HELD
         recover(bench)
-        assert await bench.tierer.state.owned()
+        assert await bench.tierer.state.ownership.verify()
         assert reported(bench) == []
 
     drive(tmp_path, work)

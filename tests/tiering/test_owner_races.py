@@ -22,7 +22,7 @@ from tierd.remote.open import Bucket
 from tierd.remote.owner import newest_claim
 from tierd.remote.view import ClaimState
 from tierd.tiering.lifecycle import CopyState
-from tierd.tiering.state import COMMIT_WITHIN_MS
+from tierd.tiering.ownership import COMMIT_WITHIN_MS
 from tierd.tiering.verbs import Outcome
 from tierd.tiering.verify.run import Verify
 from tierd.tiering.verify.spending import Budget
@@ -91,7 +91,7 @@ async def race(root: Path, dice: Random, bucket: Bucket | None = None) -> None:
     await old_at_work()
     await taking
     clock.advance(COMMIT_WITHIN_MS)
-    await old.tierer.state.owned()
+    await old.tierer.state.ownership.verify()
     assert (await new.copy()).outcome is Outcome.DONE
     await new.tierer.publisher.tick()
     await the_loser_is_harmless(old, new)

@@ -40,7 +40,7 @@ def test_it_is_there_again_and_nothing_counts_as_lost(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         view, row, raw = await _bare(bench)
         objects = bench.objects()
-        bench.tierer.retention.suspect(view.id, row.remote.log_key)
+        bench.tierer.integrity.suspect_object(view.id, row.remote.log_key)
         await bench.tierer.retention.tick()
         assert bench.objects() == {*objects, row.remote.manifest_key}
         _same(bench, row, raw)
@@ -97,8 +97,8 @@ def test_who_has_lost_the_bucket_writes_none(tmp_path: Path) -> None:
         other = who("other")
         later = OwnerClaim(epoch=99, incarnation=other.incarnation, holder=other.holder, host="b", claimed_ms=1)
         bench.store.keep(KEYS.owner(99), CLAIM.encode(later), None)
-        bench.tierer.state.owned_ms = None
-        assert not await bench.tierer.retention.commit_again(view, row, gone(row.remote.manifest_key))
+        bench.tierer.state.ownership.verified_ms = None
+        assert not await bench.tierer.integrity.repair_manifest(view, row, gone(row.remote.manifest_key))
         assert bench.tierer.state.claim.state is ClaimState.LOST
         assert row.remote.manifest_key not in bench.objects()
 

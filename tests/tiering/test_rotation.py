@@ -281,7 +281,7 @@ def test_without_an_active_key_or_the_claim_nothing_is_written(place: Place) -> 
             assert "remote.encryption.key.active" in result.detail
 
     async def lost(bench: Bench, view: PartitionView) -> None:
-        bench.tierer.state.set_claim(Claim(state=ClaimState.LOST, epoch=9, detail="taken"))
+        bench.tierer.state.claim_status.update(Claim(state=ClaimState.LOST, epoch=9, detail="taken"))
         rotation: Rotation = bench.tierer.rotation
         assert (await rotation.rotate(no_report)).outcome is Outcome.LOST
 

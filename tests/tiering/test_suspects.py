@@ -46,7 +46,7 @@ def test_a_broken_object_is_copied_again_while_the_disk_has_it(
         _flip(bench, key)
         await bench.tierer.retention.tick()
         assert bench.local.remotes[view.id].lost == (), "a LIST does not see it"
-        bench.tierer.retention.suspect(view.id, key)
+        bench.tierer.integrity.suspect_object(view.id, key)
         await bench.tierer.retention.tick()
         assert key in caplog.text
         await bench.local.until(lambda: not bench.local.remotes[view.id].lost)
@@ -64,7 +64,7 @@ def test_a_broken_object_is_copied_again_while_the_disk_has_it(
 def test_without_the_disk_it_stays_named_until_the_bytes_are_back(tmp_path: Path) -> None:
     async def work(bench: Bench, view: PartitionView, row: CatalogSegment) -> None:
         good = _flip(bench, row.remote.log_key)
-        bench.tierer.retention.suspect(view.id, row.remote.log_key)
+        bench.tierer.integrity.suspect_object(view.id, row.remote.log_key)
         lost = ((row.remote.base, row.remote.next_base),)
         for _ in range(3):
             await bench.tierer.retention.tick()
@@ -85,7 +85,7 @@ def test_what_is_sound_is_read_once_however_often_it_is_suspected(tmp_path: Path
         gets: list[str] = []
         bench.store.before = lambda operation, key: gets.append(key) if operation == "get" else None
         for _ in range(3):
-            bench.tierer.retention.suspect(view.id, row.remote.log_key)
+            bench.tierer.integrity.suspect_object(view.id, row.remote.log_key)
             await bench.tierer.retention.tick()
         assert gets.count(row.remote.indexes_key) == 1
         assert bench.local.remotes[view.id].lost == ()
@@ -96,7 +96,7 @@ def test_what_is_sound_is_read_once_however_often_it_is_suspected(tmp_path: Path
 def test_a_bucket_that_is_away_meanwhile_does_not_make_it_forgotten(tmp_path: Path) -> None:
     async def work(bench: Bench, view: PartitionView, row: CatalogSegment) -> None:
         _flip(bench, row.remote.log_key)
-        bench.tierer.retention.suspect(view.id, row.remote.log_key)
+        bench.tierer.integrity.suspect_object(view.id, row.remote.log_key)
 
         def away(operation: str, key: str) -> None:
             if operation == "get":

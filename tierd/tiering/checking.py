@@ -97,7 +97,7 @@ class Check:
                 found.start,
                 found.stop - 1,
                 "; ".join(found.reasons),
-                extra={"partition": self._state.name_of(part)},
+                extra={"partition": self._state.views.name_of(part)},
             )
             self._suspect(part, found.start, found.stop)
         for problem in report.problems:

@@ -25,6 +25,7 @@ from tierd.remote.failures import BUCKET_ERRORS, is_permanent, printable
 from tierd.remote.view import Claim, ClaimState
 from tierd.tiering.opening import HELD_EPOCH, ArchiveMissing, Survey, Surveyed
 from tierd.tiering.options import OpenRequest
+from tierd.tiering.ownership import pending_detail
 from tierd.tiering.runs import (
     Run,
     claim_of,
@@ -36,7 +37,6 @@ from tierd.tiering.runs import (
     vouched,
     why_lost,
 )
-from tierd.tiering.state import pending_detail
 
 log = logging.getLogger(__name__)
 

@@ -318,7 +318,7 @@ class Copying:
             self._queue[part] = None  # for when a pause is over, which it may be already
         except ClaimLost as lost:  # nothing was committed; a row names the objects, which are the winner's to judge
             attempt.segment = None
-            state.lose(str(lost), part)
+            state.ownership.mark_fenced(part, str(lost))
         except (TierdError, OSError) as error:
             attempt.segment = None
             now = state.views.get(part)
@@ -367,7 +367,7 @@ class Copying:
             pause_ms = limit_ms
         pause_s = pause_ms / 1000 * random.uniform(0.5, 1)  # noqa: S311 (jitter)
         facts = {"base": segment.base, "failures": attempt.failures, "pause_s": pause_s}
-        log.warning("copy failed: %s", error, extra={"partition": self._state.name_of(part), **facts})
+        log.warning("copy failed: %s", error, extra={"partition": self._state.views.name_of(part), **facts})
         attempt.timer = asyncio.get_running_loop().call_later(pause_s, self._again, part, attempt)
 
     def _again(self, part: PartitionId, attempt: Attempt) -> None:

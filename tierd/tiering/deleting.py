@@ -53,7 +53,7 @@ class Deleting:
             try:
                 await step()
             except TierdError as error:
-                log.warning("deletes wait: %s", error, extra={"partition": self._state.name_of(part)})
+                log.warning("deletes wait: %s", error, extra={"partition": self._state.views.name_of(part)})
                 self._state.partition_failed(Operation.DELETE, error, part)
                 failed.add(part)
                 if not is_permanent(error):
@@ -80,7 +80,7 @@ class Deleting:
         gone = await state.blocking(
             lambda: deletion.delete_segments(state.bucket, state.catalog, state.refusals, rows, now_ms=now_ms)
         )
-        log.info("remote segments deleted", extra={"partition": state.name_of(part), "segments": gone})
+        log.info("remote segments deleted", extra={"partition": state.views.name_of(part), "segments": gone})
         state.tell(part)
 
     def _release_deleted_topics(self) -> None:

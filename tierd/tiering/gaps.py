@@ -128,9 +128,9 @@ class Gaps:
     async def _keep(self, row: CatalogPartition, gaps: Sequence[Gap]) -> None:
         """Once the head has them, `settle` follows, after a kill with the next start's head."""
         state = self._state
-        if not await state.owned() or not await self._publisher.accept(row.part, gaps):
+        if not await state.ownership.verify() or not await self._publisher.accept(row.part, gaps):
             why = state.claim.detail or "the bucket does not answer"
-            raise RemoteUnavailable(f"the head of {state.name_of(row.part)} could not be written: {why}")
+            raise RemoteUnavailable(f"the head of {state.views.name_of(row.part)} could not be written: {why}")
 
     def settle(self, part: PartitionId, gaps: Sequence[Gap]) -> None:
         """The head of *part* has these *gaps*. What lies in those that are new is forgotten, and nothing waits for it
@@ -148,7 +148,7 @@ class Gaps:
         state.losses.mended(part, inside)
         for gap in new:
             facts = {"start": gap.start, "stop": gap.stop, "who": gap.who, "why": gap.reason}
-            log.warning("lost offsets are accepted", extra={"partition": state.name_of(part), **facts})
+            log.warning("lost offsets are accepted", extra={"partition": state.views.name_of(part), **facts})
         state.tell(part)
         self._copying.wake(part)
 

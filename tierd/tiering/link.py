@@ -23,8 +23,8 @@ from tierd.storage.view import FileSpan, LogSlice, PartitionView, Seed, Timestam
 from tierd.tiering import messages as m
 from tierd.tiering.heartbeat import Heartbeat, Patience
 from tierd.tiering.options import Identity, OpenReport, OpenRequest, TiererOptions, TopicState
+from tierd.tiering.ownership import UNCLAIMED
 from tierd.tiering.ports import LocalTier
-from tierd.tiering.state import UNCLAIMED
 from tierd.tiering.told import Told
 from tierd.tiering.verb_calls import VerbCalls
 from tierd.tiering.verb_messages import CheckTopicName

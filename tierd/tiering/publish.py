@@ -23,9 +23,10 @@ from tierd.tiering.lifecycle import CopyState
 from tierd.tiering.loss_record import compute_compacted_below, compute_lost
 from tierd.tiering.opening import HEADS_MS
 from tierd.tiering.options import TopicState
+from tierd.tiering.ownership import COMMIT_WITHIN_MS
 from tierd.tiering.rows import CatalogPartition
 from tierd.tiering.settling import settle
-from tierd.tiering.state import COMMIT_WITHIN_MS, TierState
+from tierd.tiering.state import TierState
 
 log = logging.getLogger(__name__)
 
@@ -64,14 +65,14 @@ class Publisher:
     async def catch_up(self) -> bool:
         """As `tick`; True when all that was dirty is written: readers of the bucket see what the catalog has."""
         topics = self._state.catalog.topics(dirty=True)
-        heads = [part for part in self._state.catalog.dirty_heads() if self._state.looks_after(part)]
+        heads = [part for part in self._state.catalog.dirty_heads() if self._state.ownership.owns(part)]
         if not self._writing.locked():  # a head is not marked dirty while it is being written
             self._state.failures.retain(Operation.HEAD, set(heads))
-        ours = {one.topic_id for one in topics if self._state.looks_after(PartitionId(one.topic_id, 0))}
+        ours = {one.topic_id for one in topics if self._state.ownership.owns(PartitionId(one.topic_id, 0))}
         self._state.failures.retain(Operation.TOPIC_FILE, ours)
         if not topics and not heads:
             return True
-        if not await self._state.owned():
+        if not await self._state.ownership.verify():
             return False
         return all([await self._topics(topics), await self.heads(heads)])
 
@@ -82,7 +83,7 @@ class Publisher:
             pass  # if the write in progress fails, its head is dirty again
         if await self.catch_up():
             return None
-        return self.last_error or RemoteUnavailable(self._state.why_not_owned)
+        return self.last_error or RemoteUnavailable(self._state.claim_status.why_not_owned)
 
     async def last_words(self) -> None:
         """At a stop: what is behind, as far as the bucket takes it at once. The next start would write it, too."""
@@ -109,7 +110,7 @@ class Publisher:
         row = self._state.catalog.partition(part)
         if row is None or not (row.head_dirty or self._writing.locked()):
             return True
-        return await self._state.owned(COMMIT_WITHIN_MS) and await self.heads([part])
+        return await self._state.ownership.verify(COMMIT_WITHIN_MS) and await self.heads([part])
 
     async def accept(self, part: PartitionId, gaps: Sequence[Gap]) -> bool:
         """Write *gaps* into the head, beside those that are there; False when that cannot be. As `heads` otherwise."""
@@ -125,7 +126,9 @@ class Publisher:
             return False
         self._state.failures.succeeded(Operation.HEAD, part)
         if self._state.rotten.pop(part, None) is not None:
-            log.warning("a head that did not parse is written again", extra={"partition": self._state.name_of(part)})
+            log.warning(
+                "a head that did not parse is written again", extra={"partition": self._state.views.name_of(part)}
+            )
             self._state.tell(part)
         stored = self._stored.get(part)
         if stored is not None and stored.head.gaps:
@@ -150,7 +153,7 @@ class Publisher:
         behind, failures = False, self._state.failures
         for topic in topics:
             first = PartitionId(topic.topic_id, 0)
-            if not self._state.looks_after(first):
+            if not self._state.ownership.owns(first):
                 continue
             on_error = partial(failures.failed, Operation.TOPIC_FILE, key=topic.topic_id, topic=topic.topic)
             if not await self._step(partial(self._write_topic, topic), first, on_error):
@@ -170,7 +173,7 @@ class Publisher:
                     return False
                 await self._state.blocking(work)
         except ClaimLost as lost:
-            self._state.lose(str(lost), part)
+            self._state.ownership.mark_fenced(part, str(lost))
             return False
         except (TierdError, OSError) as error:  # away, or a document of a later format: the others go on
             log.warning("a head or topic file is behind: %s", error)
@@ -208,7 +211,7 @@ class Publisher:
                 config=topic.config,
                 created_ms=topic.created_ms,
                 deleted_ms=topic.deleted_ms,
-                epoch=self._state.epoch_of(PartitionId(topic.topic_id, 0)),
+                epoch=self._state.ownership.leader_epoch(PartitionId(topic.topic_id, 0)),
                 adopted=topic.adopted,
             ),
             partial(self._keep, TopicPartition(topic.topic, 0), "topic.json"),
@@ -216,7 +219,7 @@ class Publisher:
 
     def _write_head(self, part: PartitionId) -> None:
         catalog, bucket = self._state.catalog, self._state.bucket
-        if not self._state.looks_after(part):
+        if not self._state.ownership.owns(part):
             raise ClaimLost("it was let go while its head waited")
         catalog.head_taken(part)
         row = catalog.partition(part)
@@ -272,7 +275,7 @@ class Publisher:
     def _head(self, part: PartitionId, topic: str, old: Head | None, dropped: Sequence[Gap]) -> Head:
         """The catalog's state; gaps, and a log start further on, stay as they are in the bucket."""
         state = self._state
-        assert state.run is not None
+        assert state.claim_status.run is not None
         row = state.catalog.partition(part)
         rows = state.catalog.segments(part, CopyState.COPY_FINISHED)
         log_start = row.log_start or 0 if row else 0
@@ -283,9 +286,9 @@ class Publisher:
             topic=topic,
             topic_id=part.topic_id,
             partition=part.partition,
-            epoch=state.epoch_of(part),
+            epoch=state.ownership.leader_epoch(part),
             node=state.node,
-            incarnation=state.run.incarnation,
+            incarnation=state.claim_status.run.incarnation,
             updated_ms=self._updated_ms,
             lineage=lineage or (old.lineage if old else ()),
             log_start=max(log_start, old.log_start if old else 0),
@@ -295,7 +298,7 @@ class Publisher:
             compacted_below=compute_compacted_below(old, view, None if topic_row is None else topic_row[0]),
             entries=tuple(entry_of(one) for one in rows),
         )
-        return state.checked_head(part, old, new)
+        return state.ownership.prepare_head(part, old, new)
 
 
 def joined(old: Sequence[Gap], new: Sequence[Gap]) -> tuple[Gap, ...]:

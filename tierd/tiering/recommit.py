@@ -28,14 +28,14 @@ def lacks_only_manifest(row: CatalogSegment, why: str, view: PartitionView) -> b
 
 def commit_again(state: TierState, row: CatalogSegment) -> None:
     """Raises PreconditionFailed when there is a manifest after all, ClaimLost, RemoteUnavailable, RequestRefused."""
-    remote, run = row.remote, state.run
+    remote, run = row.remote, state.claim_status.run
     manifest = manifest_of(
         remote, plain_chunks(remote.size_bytes), node_id=state.options.node_id, written_ms=state.clock.now_ms()
     )
-    epoch = state.epoch_of(remote.part)
+    epoch = state.ownership.leader_epoch(remote.part)
     owner = Ownership(epoch=epoch, incarnation=None if run is None else run.incarnation)
     raw = encode_manifest(manifest)
-    state.require_committing(remote.part, epoch)
+    state.ownership.require_can_commit(remote.part, epoch)
     store = state.bucket.store
     store.put(remote.manifest_key, raw, crc32c=crc32c(raw), metadata=metadata_of(row, owner), if_none_match=True)
     state.catalog.finished(replace(row, manifest_bytes=len(raw)))

@@ -13,23 +13,19 @@ from pathlib import Path
 from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.spans import covers
-from tierd.config.topic import DAY_MS
-from tierd.remote.errors import ClaimLost
 from tierd.remote.failures import Operation
 from tierd.storage.retention import may_let_go
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering import ahead
 from tierd.tiering.bucket_look import require_ranged_reads
 from tierd.tiering.deleting import Deleting
+from tierd.tiering.integrity_checker import IntegrityChecker
 from tierd.tiering.lifecycle import CopyState
-from tierd.tiering.losses import faults, faults_of, list_objects
 from tierd.tiering.outlook import MOST_ROWS_IN_ALL, Outlook
+from tierd.tiering.ownership import COMMIT_WITHIN_MS
 from tierd.tiering.plan import local_start_target, log_start_target, thin_to
 from tierd.tiering.publish import Publisher
-from tierd.tiering.recommit import commit_again, lacks_only_manifest
-from tierd.tiering.rows import CatalogSegment
-from tierd.tiering.state import COMMIT_WITHIN_MS, TierState
-from tierd.tiering.suspects import Suspects
+from tierd.tiering.state import TierState
 
 log = logging.getLogger(__name__)
 
@@ -47,20 +43,14 @@ class Retention:
         self,
         state: TierState,
         publisher: Publisher,
-        mend: Callable[[PartitionId], None],
+        integrity: IntegrityChecker,
         scarce: Callable[[Path], bool] = lambda _: False,
     ) -> None:
-        """*mend* is told partitions of which the bucket has lost segments; *scarce* says of a data directory whether it
-        has little room."""
         self._state = state
         self._scarce = scarce
-        self._mend = mend
-        self._looked_ms: dict[PartitionId, int] = {}
-        """When all segments of a partition were looked at last, by the monotonic clock."""
+        self._integrity = integrity
         self._publisher = publisher
         self.deleting = Deleting(state, publisher, self._may_go)
-        self._suspects = Suspects(state)
-        self._reported_keys: set[str] = set()
         self._compared: set[PartitionId] = set()
         """Whose local segments have been held against their copies in this run."""
 
@@ -87,7 +77,7 @@ class Retention:
         if trouble is not None:
             log.info("evictions and deletes wait: %s", trouble)
             return False
-        return await self._state.owned()
+        return await self._state.ownership.verify()
 
     async def partition(self, part: PartitionId) -> None:
         """One partition; the caller has just asked `owned`."""
@@ -95,11 +85,11 @@ class Retention:
         if view is None or not view.settings.remote_storage_enable:
             return
         try:
-            await self._look_daily(view)
+            await self._integrity.check_if_due(view)
             await self.move_log_start(view)
             view = self._state.views.get(part, view)
             await self._evict(view, everything=self._hurries(view))
-            self._mend_lost(part)
+            self._integrity.schedule_repairs(part)
         except TierdError as error:  # the bucket is away, or the broker could not persist; the next tick tries again
             log.warning("retention of %s waits: %s", view.name, error)
             self._state.partition_failed(Operation.RETENTION, error, part)
@@ -114,7 +104,7 @@ class Retention:
         view = self._state.views.get(part)
         if view is None or self.trouble() is not None or self._early_target(view) <= view.local_start:
             return
-        if await self._state.owned(COMMIT_WITHIN_MS):  # the copy has just asked
+        if await self._state.ownership.verify(COMMIT_WITHIN_MS):  # the copy has just asked
             await self.partition(part)
 
     def _hurries(self, view: PartitionView) -> bool:
@@ -134,19 +124,21 @@ class Retention:
         view = self._state.views.get(part)
         if view is None or not view.settings.remote_storage_enable:
             return Evicted()
-        await self._look(view)
+        await self._integrity.check_partition(view)
         evicted = await self._evict(view, everything=True)
-        self._mend_lost(part)
+        self._integrity.schedule_repairs(part)
         return evicted
 
     async def whole(self, part: PartitionId, start: int, stop: int) -> bool:
         """Whether a LIST shows whole copies of [start, stop), so that local ones may go. Raises RemoteUnavailable."""
         view = self._state.views.get(part)
         if view is None or not await self._may_go():
-            raise RemoteUnavailable(f"{self._state.name_of(part)}: {self.trouble() or self._state.why_not_owned}")
+            raise RemoteUnavailable(
+                f"{self._state.views.name_of(part)}: {self.trouble() or self._state.claim_status.why_not_owned}"
+            )
         await require_ranged_reads(self._state)
         rows = self._state.catalog.committed(part, start, stop)
-        await self._check(view, rows)
+        await self._integrity.check_segments(view, rows)
         lost = {loss.segment_id for loss in self._state.losses.of(part)}
         ranges = [(row.remote.base, row.remote.next_base) for row in rows if row.remote.segment_id not in lost]
         return covers(ranges, start, stop)
@@ -160,10 +152,7 @@ class Retention:
         if view is None or not view.settings.remote_storage_enable:
             return [], None
         rows = state.catalog.segments(part, CopyState.COPY_FINISHED)
-        found = {
-            loss.segment_id: loss.why for loss in state.losses.of(part) if state.losses.is_damaged(loss.segment_id)
-        }
-        found |= await state.blocking(lambda: faults(state.bucket.store, state.bucket.keys, rows))
+        found = await self._integrity.find_faults(part, rows)
         target = self._local_target(view, everything=True, lost=found.keys())
         broken = next((row.remote for row in rows if row.remote.segment_id in found and row.released_ms is None), None)
         fault = (
@@ -217,11 +206,15 @@ class Retention:
     def _given_up(self, view: PartitionView, copies: Sequence[SegmentView]) -> int:
         """Where the local log ends that has lost what the bucket has. Not before it has begun in this run: until then
         it may be of another history, which is set aside."""
-        return thin_to(view, copies) if self._state.is_begun(view) else view.local_start
+        return thin_to(view, copies) if self._state.ownership.is_log_reconciled(view) else view.local_start
 
     def has_lost(self, view: PartitionView) -> bool:
         """Whether the disk has lost records since they were copied; true once in a run: then `partition` is due."""
-        if not self._state.is_begun(view) or view.id in self._compared or not view.settings.remote_storage_enable:
+        if (
+            not self._state.ownership.is_log_reconciled(view)
+            or view.id in self._compared
+            or not view.settings.remote_storage_enable
+        ):
             return False
         self._compared.add(view.id)
         if self._given_up(view, self._copies(view)) <= view.local_start:
@@ -267,79 +260,9 @@ class Retention:
         rows = self._state.catalog.committed(view.id, view.closed[0].base, target)
         if any(row.lacks_records for row in rows) and not await self._publisher.is_told(view.id):
             return []  # the head must first record empty segments, and any loss that the local indexes prove
-        await self._check(view, rows)
+        await self._integrity.check_segments(view, rows)
         target = min(target, self._local_target(view, everything=everything))
         return [one for one in view.closed if one.next_base <= target]
-
-    async def _look_daily(self, view: PartitionView) -> None:
-        """What lies in the bucket alone is not looked at by evictions: once a day, and first after the start."""
-        now_ms = self._state.clock.monotonic_ms()
-        looked_ms = self._looked_ms.get(view.id)
-        if looked_ms is None or now_ms - looked_ms >= DAY_MS:
-            await self._look(view)
-            await self._suspects.look(view.id)
-            self._looked_ms[view.id] = now_ms
-
-    async def _look(self, view: PartitionView) -> None:
-        rows = self._state.catalog.segments(view.id, CopyState.COPY_FINISHED)
-        await self._check(view, [row for row in rows if row.released_ms is None])
-
-    async def _check(self, view: PartitionView, rows: Sequence[CatalogSegment]) -> None:
-        """One LIST: which of *rows* (ascending) are whole. Raises RemoteUnavailable."""
-        if not rows:
-            return
-        state, stop = self._state, max(row.remote.next_base for row in rows)
-        listed = await state.blocking(lambda: list_objects(state.bucket.store, state.bucket.keys, rows))
-        found = faults_of(rows, listed)
-        local = [row for row in rows if row.remote.next_base > view.local_start and row.remote.segment_id not in found]
-        await self._suspects.check_new_etags(local, listed)
-        still = state.catalog.ids_in(view.id, rows[0].remote.base, stop)
-        looked = [row for row in rows if row.remote.segment_id in still]  # the others were copied again meanwhile
-        for row in looked:
-            if (why := found.get(row.remote.segment_id)) and await self.commit_again(view, row, why):
-                del found[row.remote.segment_id]
-        if state.losses.note(view.id, str(view.name), looked, found):
-            state.tell(view.id)
-
-    async def commit_again(self, view: PartitionView, row: CatalogSegment, why: str) -> bool:
-        """Whether all that *row* had lost was its manifest, and that is there again."""
-        state = self._state
-        if not state.held or state.losses.is_damaged(row.remote.segment_id) or not lacks_only_manifest(row, why, view):
-            return False
-        facts = {"partition": str(view.name), "base": row.remote.base}
-        try:
-            await state.blocking(lambda: commit_again(state, row))
-        except ClaimLost as lost:
-            state.lose(str(lost), view.id)
-            return False
-        except TierdError as error:
-            log.warning("a manifest that is gone could not be written again: %s", error, extra=facts)
-            return False
-        log.warning("a manifest that was gone is written again", extra=facts)
-        return True
-
-    def _mend_lost(self, part: PartitionId) -> None:
-        if not self._state.losses.of(part):
-            return
-        rows = self._state.catalog.segments(part, CopyState.COPY_FINISHED)
-        passed = [row for row in rows if row.released_ms is not None]
-        if self._state.losses.mended(part, passed):  # log start has passed them: nobody needs them any more
-            self._state.tell(part)
-        self._mend(part)
-
-    def suspect(self, part: PartitionId, key: str) -> bool:
-        """A read found the object *key* missing or damaged: the next check of *part* lists all its objects and reads
-        that whole segment. Returns True for the first report of *key*."""
-        self._suspects.add(part, key)
-        self._looked_ms.pop(part, None)
-        is_new = key not in self._reported_keys
-        self._reported_keys.add(key)
-        return is_new
-
-    def suspect_range(self, part: PartitionId, start: int, stop: int) -> int:
-        """As `suspect`, of each segment with an offset in [start, stop); how many these are."""
-        self._looked_ms.pop(part, None)
-        return self._suspects.add_range(part, start, stop)
 
     async def _evict(self, view: PartitionView, *, everything: bool) -> Evicted:
         """Move local start behind what may go."""

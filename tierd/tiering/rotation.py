@@ -16,8 +16,9 @@ from tierd.remote.errors import KeyMissing, NotFound, PreconditionFailed
 from tierd.remote.manifest import parse_manifest, with_data_key
 from tierd.tiering.lifecycle import CopyState
 from tierd.tiering.losses import list_objects
+from tierd.tiering.ownership import COMMIT_WITHIN_MS
 from tierd.tiering.rows import CatalogSegment
-from tierd.tiering.state import COMMIT_WITHIN_MS, TierState
+from tierd.tiering.state import TierState
 from tierd.tiering.verbs import KeyUse, Outcome, PlannedRow, Report, VerbProgress, VerbResult, unclaimed
 
 log = logging.getLogger(__name__)
@@ -89,7 +90,7 @@ class Rotation:
         total = sum(row.remote.log_bytes for row in rows)
         outcome, detail = Outcome.DONE, ""
         for batch in _batches(rows):
-            if not await self._state.owned(COMMIT_WITHIN_MS):
+            if not await self._state.ownership.verify(COMMIT_WITHIN_MS):
                 lost = unclaimed(self._state.claim)
                 outcome, detail = Outcome.UNAVAILABLE, "the bucket does not answer"
                 if lost is not None:

@@ -50,7 +50,9 @@ class SpaceReclaimer:
             except ClaimLost:
                 return  # the regular ownership check, or the pending claim, finds the other owner as well
             except TierdError as error:
-                log.warning("cannot free space in the bucket: %s", error, extra={"partition": state.name_of(part)})
+                log.warning(
+                    "cannot free space in the bucket: %s", error, extra={"partition": state.views.name_of(part)}
+                )
                 state.partition_failed(Operation.DELETE, error, part)
 
     def _owner_epoch(self) -> int | None:
@@ -59,7 +61,7 @@ class SpaceReclaimer:
         if state.node is not None:
             return None  # in watch mode, the conditional write of the head is the only fencing
         if state.claim.state is ClaimState.PENDING:
-            return state.full_bucket_epoch
+            return state.claim_status.full_bucket_epoch
         return state.claim.epoch if state.held and isinstance(self._publisher.last_error, BucketFull) else None
 
     async def _reclaim(self, part: PartitionId, epoch: int) -> None:

@@ -64,7 +64,7 @@ class Suspects:
             why = await state.blocking(lambda row=row: damage(state.bucket, row))  # type: ignore[misc]
             if why is None:
                 self._sound_ms[segment_id] = now_ms
-            if state.losses.read(part, state.name_of(part), row, why):
+            if state.losses.read(part, state.views.name_of(part), row, why):
                 state.tell(part)
         self._stems.pop(part, None)
 
@@ -82,7 +82,9 @@ class Suspects:
                 if etags.get(recorded.key) == recorded.etag or state.losses.is_damaged(row.remote.segment_id):
                     continue
                 why = await state.blocking(partial(self._compare, row.remote, kind))
-                if why is not None and state.losses.read(row.remote.part, state.name_of(row.remote.part), row, why):
+                if why is not None and state.losses.read(
+                    row.remote.part, state.views.name_of(row.remote.part), row, why
+                ):
                     state.tell(row.remote.part)
 
     def _compare(self, segment: RemoteSegment, kind: ObjectKind) -> str | None:

@@ -123,14 +123,14 @@ class Sweep:
             for batch in _batches(await state.blocking(lambda: self._look(views))):
                 if dry:
                     rows += [_done(one, None) for one in batch]
-                elif await state.owned():
+                elif await state.ownership.verify():
                     rows += await state.blocking(partial(self._delete, batch))
                 else:
                     raise ClaimLost(state.claim.detail)
             await self._versions(views, rows, old, dry=dry, purge=purge)
         except ClaimLost:
             outcome = Outcome.LOST if state.claim.state is ClaimState.LOST else Outcome.UNAVAILABLE
-            return replace(_result(rows), outcome=outcome, detail=state.why_not_owned)
+            return replace(_result(rows), outcome=outcome, detail=state.claim_status.why_not_owned)
         except BUCKET_ERRORS as error:
             if not dry:
                 state.failures.failed(Operation.SWEEP, error)
@@ -154,7 +154,7 @@ class Sweep:
             old.bytes += sum(one.bytes for one in batch)
             if not purge:
                 continue
-            if not dry and not await state.owned():
+            if not dry and not await state.ownership.verify():
                 raise ClaimLost(state.claim.detail)
             rows += await state.blocking(partial(self._purge, store, batch, dry=dry))
 
@@ -173,9 +173,11 @@ class Sweep:
     async def _may_not(self) -> SweepResult | None:
         """Only the newest owner sweeps, and by a clock that can be trusted."""
         state = self._state
-        if not await state.owned():
+        if not await state.ownership.verify():
             lost = state.claim.state is ClaimState.LOST
-            return SweepResult(outcome=Outcome.LOST if lost else Outcome.UNAVAILABLE, detail=state.why_not_owned)
+            return SweepResult(
+                outcome=Outcome.LOST if lost else Outcome.UNAVAILABLE, detail=state.claim_status.why_not_owned
+            )
         trouble = self._trouble()
         return None if trouble is None else SweepResult(outcome=Outcome.FAILED, detail=trouble)
 
@@ -197,9 +199,9 @@ class Sweep:
         """Whether nobody else looks after what *key* names."""
         match self._state.bucket.keys.parse(key):
             case SegmentObject(name=SegmentName(topic_id=topic_id, partition=partition)):
-                return self._state.looks_after(PartitionId(topic_id, partition))
+                return self._state.ownership.owns(PartitionId(topic_id, partition))
             case HeadKey(topic_id=topic_id, partition=partition) | PageKey(topic_id=topic_id, partition=partition):
-                return self._state.looks_after(PartitionId(topic_id, partition))
+                return self._state.ownership.owns(PartitionId(topic_id, partition))
         return True
 
     @urgent(Urgency.LATER)

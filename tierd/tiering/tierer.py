@@ -25,11 +25,13 @@ from tierd.storage.view import PartitionView, Seed
 from tierd.tiering.bucket_look import look_at_bucket, look_at_settings
 from tierd.tiering.catalog import Catalog
 from tierd.tiering.checking import Check
+from tierd.tiering.claim_ownership import BucketClaimOwnership
 from tierd.tiering.claiming import Claiming, Taken
 from tierd.tiering.clockguard import ClockGuard
 from tierd.tiering.copying import Copying
 from tierd.tiering.dropping import Dropping
 from tierd.tiering.gaps import Gaps
+from tierd.tiering.integrity_checker import IntegrityChecker
 from tierd.tiering.jobs import Job, Jobs
 from tierd.tiering.keys import check_keys
 from tierd.tiering.lifecycle import CopyState
@@ -37,6 +39,7 @@ from tierd.tiering.losses import Losses
 from tierd.tiering.numbered_files import NumberedFiles, newest_access, newest_groups
 from tierd.tiering.opening import ARCHIVE, Pulse, Survey, Surveyed
 from tierd.tiering.options import OpenReport, OpenRequest, TiererOptions, TopicState
+from tierd.tiering.ownership import Ownership
 from tierd.tiering.pausing import Pause, Paused, keep_pause
 from tierd.tiering.ports import LocalTier
 from tierd.tiering.publish import Publisher
@@ -71,12 +74,11 @@ class Tierer:
         disk: Disk | None = None,
         forget: Callable[[Uuid], None] = lambda _: None,
         fatal: Callable[[BaseException], None] | None = None,
-        kind: type[TierState] = TierState,
+        ownership: Callable[[TierState], Ownership] = BucketClaimOwnership,
     ) -> None:
-        """*kind* knows whose the bucket and its partitions are."""
         catalog.use_prefix(bucket.keys)
         self._threads = ThreadPoolExecutor(_THREADS, "bucket")
-        self.state = kind(
+        self.state = TierState(
             options=options,
             clock=clock,
             bucket=bucket,
@@ -85,6 +87,7 @@ class Tierer:
             threads=self._threads,
             guard=ClockGuard(clock, options.clock_limit_ms, server_has_clock=bucket.url.startswith("s3:")),
             losses=Losses(catalog),
+            create_ownership=ownership,
             forget=forget,
         )
         self._jobs = Jobs(lambda: self.state.stopping, fatal, self.state.failures)
@@ -93,7 +96,8 @@ class Tierer:
         self.publisher = Publisher(self.state, set_aside, local.tombstone_written)
         self.copying = Copying(self.state, self.publisher.is_told, self._copied, self._passed)
         self.room = Room(options.disk_evict_bytes, clock, self._disk.free_bytes)
-        self.retention = Retention(self.state, self.publisher, self.copying.wake, self.room.scarce)
+        self.integrity = IntegrityChecker(self.state, self.copying.wake)
+        self.retention = Retention(self.state, self.publisher, self.integrity, self.room.scarce)
         self.reclaimer = SpaceReclaimer(self.state, self.retention, self.publisher)
         self.dropping = Dropping(self.state, self.copying, self.retention, self._disk)
         self.verbs = Verbs(self.state, self.copying, self.retention, self.publisher)
@@ -116,7 +120,7 @@ class Tierer:
             if not state.catalog.set_topic(topic) and topic.deleted_ms is not None:
                 state.local.tombstone_written(topic.topic_id)  # the run that wrote it ended before it could say so
         for view in request.views:
-            state.views[view.id] = view
+            state.views.put(view)
         survey = Survey(state.bucket, state.catalog, state.clock, Pulse(state.clock), options.settle_ms)
         self._claiming = Claiming(
             survey,
@@ -125,7 +129,7 @@ class Tierer:
             retry_ms=options.retry_ms,
             blocking=state.blocking,
             on_settled=self._settled,
-            on_error=state.claim_failed,
+            on_error=lambda error, epoch: state.claim_status.record_failure(state.bucket.url, error, epoch),
         )
         try:
             taken = await self._claiming.begin()
@@ -133,7 +137,7 @@ class Tierer:
             raise StartRefused(f"{state.bucket.url}: what makes it an archive cannot be read: {error}") from error
         if taken.surveyed is not None:
             check_keys(state.catalog, state.bucket.ring)  # of what was taken in, too
-        state.claim = taken.claim  # the report tells it
+        state.claim_status.claim = taken.claim  # the report tells it
         self._settled(taken)
         if taken.surveyed is not None:  # before anybody hears that offsets are lost
             await self._commit_again(taken.surveyed)
@@ -155,10 +159,10 @@ class Tierer:
     def _settled(self, taken: Taken) -> None:
         """The claim is decided, now or after a silence of the bucket."""
         state = self.state
-        state.run = taken.run
+        state.claim_status.run = taken.run
         for part in taken.run.waiting if taken.claim.state is ClaimState.HELD else ():
             state.tell(part)  # before the claim: with it the broker begins them, behind what the bucket has
-        state.set_claim(taken.claim)
+        state.claim_status.update(taken.claim)
         if taken.claim.state is not ClaimState.HELD:
             return
         if taken.surveyed is not None and taken.surveyed.losers:
@@ -182,7 +186,7 @@ class Tierer:
     async def _commit_again(self, surveyed: Surveyed) -> None:
         for one in surveyed.faulty:
             view = self.state.views.get(one.row.remote.part)
-            if view is not None and await self.retention.commit_again(view, one.row, one.why):
+            if view is not None and await self.integrity.repair_manifest(view, one.row, one.why):
                 self.state.losses.mended(view.id, [one.row])
 
     def _note_losses(self, surveyed: Surveyed) -> None:
@@ -193,7 +197,7 @@ class Tierer:
         for one in surveyed.faulty:
             part, segment_id = one.row.remote.part, one.row.remote.segment_id
             if part in self.state.views:
-                losses.note(part, self.state.name_of(part), [one.row], {segment_id: one.why})
+                losses.note(part, self.state.views.name_of(part), [one.row], {segment_id: one.why})
 
     def _bury(self) -> None:
         """Topics that the broker has though the bucket says they are deleted: its registry is an older one."""
@@ -204,7 +208,7 @@ class Tierer:
 
     def _drop_views(self, topic_id: Uuid) -> None:
         for part in [part for part in self.state.views if part.topic_id == topic_id]:
-            self.dropping.leaving.changed(self.state.views.pop(part), None)
+            self.dropping.leaving.changed(self.state.views.remove(part), None)
             self.copying.forget(part)
 
     def schedule(self, *others: tuple[Job, int]) -> None:
@@ -231,7 +235,7 @@ class Tierer:
 
     async def _look_at_owner(self) -> None:
         """An owner that has nothing to copy learns of a take-over, too: until then it takes records."""
-        await self.state.owned(self.state.options.owner_interval_ms // 2)
+        await self.state.ownership.verify(self.state.options.owner_interval_ms // 2)
 
     async def delete_expired(self) -> None:
         await self.retention.deleting.tick()
@@ -244,7 +248,7 @@ class Tierer:
     # --- changes -----------------------------------------------------------------------------------------------------
     def partition_changed(self, view: PartitionView) -> None:
         self.dropping.leaving.changed(self.state.views.get(view.id), view)
-        self.state.views[view.id] = view
+        self.state.views.put(view)
         if view.settings.remote_storage_enable:
             self._know(view)
         self.copying.wake(view.id)
@@ -253,7 +257,7 @@ class Tierer:
 
     def _know(self, view: PartitionView) -> None:
         row = self.state.catalog.partition(view.id)
-        run = self.state.run
+        run = self.state.claim_status.run
         if row is None and not self.state.held and run is not None and view.id in run.waiting:
             return  # a row would say that the catalog knows how far the bucket is
         delay_ms = view.settings.tierd_delete_delay_ms
@@ -295,27 +299,32 @@ class Tierer:
 
     def report_damage(self, part: PartitionId, key: str) -> None:
         """A read failed on the object *key*. Check it now; a consumer's retries wait for the periodic check."""
-        if self.retention.suspect(part, key):
+        if self.integrity.suspect_object(part, key):
             self._spawn(self.retention.look_now(part))
 
     def look_into(self, part: PartitionId, start: int, stop: int) -> int:
         """Somebody found offsets [start, stop) damaged in the bucket: these segments are read now, and copied again
         when they are. How many they are."""
-        found = self.retention.suspect_range(part, start, stop)
+        found = self.integrity.suspect_range(part, start, stop)
         if found:
             self._spawn(self.retention.look_now(part))
         return found
 
     async def publish_head(self, part: PartitionId) -> None:
         """Write the head now. Raises RemoteUnavailable when that cannot be (yet)."""
-        if not await self.state.owned() or not await self.publisher.heads([part]):
-            why = self.state.claim.detail or self.state.ownership_error or self.publisher.last_error or "try again"
-            raise RemoteUnavailable(f"the head of {self.state.name_of(part)} could not be written: {why}")
+        if not await self.state.ownership.verify() or not await self.publisher.heads([part]):
+            why = (
+                self.state.claim.detail
+                or self.state.claim_status.verify_error
+                or self.publisher.last_error
+                or "try again"
+            )
+            raise RemoteUnavailable(f"the head of {self.state.views.name_of(part)} could not be written: {why}")
 
     async def keep_file(self, series: Series, raw: bytes) -> None:
         """Write the next file of a series. Raises RemoteUnavailable when that cannot be (yet)."""
-        if not await self.state.owned():
-            raise RemoteUnavailable(f"tierd/{series}/ could not be written: {self.state.why_not_owned}")
+        if not await self.state.ownership.verify():
+            raise RemoteUnavailable(f"tierd/{series}/ could not be written: {self.state.claim_status.why_not_owned}")
         epoch = self.state.claim.epoch
         try:
             await self.state.blocking(lambda: self._files[series].keep(raw, epoch))

@@ -40,8 +40,8 @@ class Tries:
 
     def _copy(self, view: PartitionView, segment: SegmentView) -> None:
         state = self._state
-        run = state.run
-        epoch = state.epoch_of(view.id)
+        run = state.claim_status.run
+        epoch = state.ownership.leader_epoch(view.id)
         owner = Ownership(epoch=epoch, incarnation=run.incarnation if run else None)
         Copier(
             self.parts(),
@@ -49,7 +49,7 @@ class Tries:
             view,
             segment,
             stopping=lambda: state.stopping or not state.held or state.paused is not None,
-            require_owned=lambda: state.require_committing(view.id, epoch),
+            require_owned=lambda: state.ownership.require_can_commit(view.id, epoch),
             on_bytes=self._on_bytes,
         ).run()
 

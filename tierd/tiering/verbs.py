@@ -138,7 +138,7 @@ class Verbs:
         left = self._left() if verb == "copy" else damaged
         outcome, detail = _lost_or_done(left)
         if not await self._answers():
-            outcome, detail = Outcome.UNAVAILABLE, self._state.why_not_owned
+            outcome, detail = Outcome.UNAVAILABLE, self._state.claim_status.why_not_owned
         return VerbResult(
             outcome=outcome,
             detail=detail,
@@ -151,7 +151,7 @@ class Verbs:
     async def _answers(self) -> bool:
         try:
             async with asyncio.timeout(_ANSWER_S):
-                return await self._state.owned()
+                return await self._state.ownership.verify()
         except TimeoutError:
             return False
 
@@ -310,8 +310,8 @@ class Verbs:
         trouble = self._retention.trouble()
         if trouble is not None:
             return VerbResult(outcome=Outcome.FAILED, detail=trouble)
-        if not await self._state.owned():
-            silent = VerbResult(outcome=Outcome.UNAVAILABLE, detail=self._state.why_not_owned)
+        if not await self._state.ownership.verify():
+            silent = VerbResult(outcome=Outcome.UNAVAILABLE, detail=self._state.claim_status.why_not_owned)
             return unclaimed(self._state.claim) or silent
         return None
 

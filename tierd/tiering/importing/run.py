@@ -30,6 +30,7 @@ from tierd.storage.names import MAX_OFFSET
 from tierd.storage.view import PartitionView
 from tierd.tiering import deletion
 from tierd.tiering.catalog import Catalog
+from tierd.tiering.claim_ownership import BucketClaimOwnership
 from tierd.tiering.divergence import local_epochs
 from tierd.tiering.importing.plan import ArchivedLog, PartitionPlan, plan_partition, read_archived_log
 from tierd.tiering.importing.report import ImportReport
@@ -39,7 +40,6 @@ from tierd.tiering.importing.topic_ids import SourceTopic, group_by_topic
 from tierd.tiering.lifecycle import CopyState
 from tierd.tiering.losses import faults
 from tierd.tiering.options import Identity, OpenRequest, TiererOptions, TopicState
-from tierd.tiering.state import TierState
 from tierd.tiering.tierer import Tierer
 from tierd.tiering.untouched import Untouched
 from tierd.tiering.verbs import Outcome, Report, VerbProgress, outcome_of, unclaimed
@@ -52,12 +52,12 @@ _PROGRESS_S = 0.2
 
 
 @dataclass(slots=True)
-class _ImportState(TierState):
+class _ImportOwnership(BucketClaimOwnership):
     completed: dict[PartitionId, PartitionPlan] = field(default_factory=dict)
 
-    def checked_head(self, part: PartitionId, old: Head | None, new: Head) -> Head:
+    def prepare_head(self, part: PartitionId, old: Head | None, new: Head) -> Head:
         """Unlike a daemon, an import can lower the log start and recover offsets that were recorded as lost."""
-        row, plan = self.catalog.partition(part), self.completed.get(part)
+        row, plan = self.context.catalog.partition(part), self.completed.get(part)
         if row is not None and row.log_start is not None:
             new = replace(new, log_start=row.log_start)
         if plan is not None:
@@ -82,7 +82,7 @@ async def run_import(
 
     Raises StartRefused if the bucket has another owner or another history of a partition.
     """
-    tierer = Tierer(options, clock, bucket, catalog, Untouched(), disk=disk, kind=_ImportState)
+    tierer = Tierer(options, clock, bucket, catalog, Untouched(), disk=disk, ownership=_ImportOwnership)
     importer = _Importer(tierer, disk, ImportReport(warnings=list(sources.warnings)))
     progress = asyncio.ensure_future(importer.show_progress(on_progress))
     try:
@@ -100,7 +100,8 @@ class _Importer:
     def __init__(self, tierer: Tierer, disk: Disk, report: ImportReport) -> None:
         self.report = report
         self._tierer = tierer
-        assert isinstance(tierer.state, _ImportState)
+        assert isinstance(tierer.state.ownership, _ImportOwnership)
+        self._ownership = tierer.state.ownership
         self._state = tierer.state
         self._catalog = tierer.state.catalog
         self._disk = disk
@@ -202,7 +203,8 @@ class _Importer:
 
     async def _import_partition(self, partition: SourcePartition, part: PartitionId) -> None:
         """Start again if a running broker replaces a file, or if the copier finds damage within a segment."""
-        view = self._state.views[part] = _view(partition, part)
+        view = _view(partition, part)
+        self._state.views.put(view)
         self._catalog.know(part, partition.name.topic, partition.settings.tierd_delete_delay_ms)
         deep = False
         for attempt in range(1, _ATTEMPTS + 1):
@@ -231,7 +233,7 @@ class _Importer:
             await self._report_missing_objects(view.id, plan, archived)
         if partition.cleanup_policy == "delete" and not plan.errors:
             self._report_sparse_segments(view.id, plan)
-        self._state.completed[view.id] = replace(plan, uploads=[], intact=runs(plan.intact))
+        self._ownership.completed[view.id] = replace(plan, uploads=[], intact=runs(plan.intact))
         self._catalog.touch_head(view.id)
         self.report.add_plan(partition.name, log, plan)
 
@@ -308,7 +310,7 @@ class _Importer:
             except (TierdError, OSError) as error:
                 reason = str(error)
                 self.report.fail(Outcome.LOST if isinstance(error, ClaimLost) else outcome_of(error), reason)
-                if not await self._state.owned():
+                if not await self._state.ownership.verify():
                     self._fatal_error = reason
         self.report.errors += (Notice(partition.name, f"not completely imported: {reason}") for partition in partitions)
         return None

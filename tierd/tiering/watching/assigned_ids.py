@@ -21,9 +21,9 @@ from tierd.tiering.archive.survey import Survey
 from tierd.tiering.catalog import Catalog
 from tierd.tiering.fingerprints import FingerprintReader
 from tierd.tiering.id_assignment import TopicIdResolution, resolve_topic_id
+from tierd.tiering.state import TierState
 from tierd.tiering.watching.known import Known
 from tierd.tiering.watching.log_dirs import LogDirs
-from tierd.tiering.watching.state import WatchState
 from tierd.tiering.watching.values import Replica
 
 log = logging.getLogger(__name__)
@@ -51,7 +51,7 @@ class _Resolved:
 class IdResolver:
     """Event loop thread only. Calls of `resolve` must not overlap."""
 
-    state: WatchState
+    state: TierState
     known: Known
     log_dirs: LogDirs
     survey: Survey

@@ -23,10 +23,10 @@ from tierd.storage.view import SegmentView
 from tierd.tiering.catalog import Catalog
 from tierd.tiering.copier import Copier, CopierParts, Ownership
 from tierd.tiering.intake import entry_of
+from tierd.tiering.state import TierState
 from tierd.tiering.watching.closed import last_record
 from tierd.tiering.watching.cuts import cut_out
 from tierd.tiering.watching.holes import is_dead, lacking, reaching_back, with_entries, with_gaps
-from tierd.tiering.watching.state import WatchState
 from tierd.tiering.watching.values import Ends, Stock
 from tierd.tiering.watching.views import view_of
 
@@ -40,7 +40,7 @@ _A_TURN, _A_TURN_BYTES = 64, 256 * MIB
 class Filler:
     """For one partition. Both methods raise TierdError and OSError; calling them again goes on where that was."""
 
-    state: WatchState
+    state: TierState
     parts: CopierParts
     disk: Disk
     folder: Path

@@ -16,12 +16,12 @@ from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.remote.failures import Operation
 from tierd.tiering.archive.survey import Survey
+from tierd.tiering.state import TierState
 from tierd.tiering.watching.filler import Filler
 from tierd.tiering.watching.given_up import GivenUp
 from tierd.tiering.watching.holes import lacking, unrecorded
 from tierd.tiering.watching.known import Known
 from tierd.tiering.watching.pins import Pins
-from tierd.tiering.watching.state import WatchState
 
 log = logging.getLogger(__name__)
 
@@ -42,7 +42,7 @@ _Hole = tuple[PartitionId, int, _Wait]
 class Filling:
     """`look` again and again; what fails is tried again after the same wait."""
 
-    state: WatchState
+    state: TierState
     known: Known
     pins: Pins
     given_up: GivenUp

@@ -8,8 +8,8 @@ from tierd.tiering.archive.survey import Survey
 from tierd.tiering.copying import Copying
 from tierd.tiering.gaps import GapRow, Gaps, Missing, accepted_row, chosen, holes, open_row, still_open
 from tierd.tiering.publish import Publisher
+from tierd.tiering.state import TierState
 from tierd.tiering.watching.filler import Filler
-from tierd.tiering.watching.state import WatchState
 
 
 class FleetGaps(Gaps):
@@ -17,7 +17,7 @@ class FleetGaps(Gaps):
 
     def __init__(
         self,
-        state: WatchState,
+        state: TierState,
         copying: Copying,
         publisher: Publisher,
         survey: Survey,
@@ -53,7 +53,7 @@ class FleetGaps(Gaps):
         return tuple(accepted_row(topic, partition, gap) for gap in gaps)
 
     def _others(self) -> Iterator[tuple[PartitionId, Head]]:
-        return ((part, head) for part, head in self._survey.heads.items() if not self._state.looks_after(part))
+        return ((part, head) for part, head in self._survey.heads.items() if not self._state.ownership.owns(part))
 
 
 def _open(head: Head) -> list[Missing]:

@@ -12,6 +12,7 @@ from tierd.base.ids import PartitionId, TopicPartition
 from tierd.base.spans import Span
 from tierd.remote.failures import Failure, Operation
 from tierd.remote.heads import Gap, Head
+from tierd.tiering.state import TierState
 from tierd.tiering.watching.given_up import GivenUp
 from tierd.tiering.watching.holes import outdated_from
 from tierd.tiering.watching.known import Known
@@ -19,7 +20,6 @@ from tierd.tiering.watching.log_dirs import LogDirs
 from tierd.tiering.watching.offline import read_epochs
 from tierd.tiering.watching.pins import OnlyHere, Pins, oldest
 from tierd.tiering.watching.scan import partition_of, scan
-from tierd.tiering.watching.state import WatchState
 from tierd.tiering.watching.values import Ends, Replica
 
 log = logging.getLogger(__name__)
@@ -36,7 +36,7 @@ _WHY = "given up for lack of room: Kafka had deleted them before the bucket had 
 class Keeping:
     """`look` blocks, in any thread; what fails is tried again by the next one."""
 
-    state: WatchState
+    state: TierState
     known: Known
     log_dirs: LogDirs
     given_up: GivenUp

@@ -21,11 +21,12 @@ from tierd.tiering.copying import Copying
 from tierd.tiering.fingerprints import FingerprintReader
 from tierd.tiering.options import TopicState
 from tierd.tiering.publish import Publisher
+from tierd.tiering.state import TierState
 from tierd.tiering.watching.known import Known
 from tierd.tiering.watching.offline import read_epochs
 from tierd.tiering.watching.pins import Pins
 from tierd.tiering.watching.showing import Showing
-from tierd.tiering.watching.state import Term, WatchState, stamp_of
+from tierd.tiering.watching.state import LeaderOwnership, Term, stamp_of
 from tierd.tiering.watching.taking import Taken, Taking
 from tierd.tiering.watching.values import Ends, Replica
 from tierd.tiering.watching.views import in_a_row
@@ -52,7 +53,8 @@ class NoLeaderEpochs(TierdError):
 class Leading:
     """`resign` and `lead` whenever more is known."""
 
-    state: WatchState
+    state: TierState
+    ownership: LeaderOwnership
     known: Known
     ends: Mapping[PartitionId, Ends]
     pins: Pins
@@ -71,12 +73,12 @@ class Leading:
     def to_ask(self) -> set[PartitionId]:
         """Partitions whose leader epoch matters now: they are to be taken, or something of them waits."""
         kept = set(self.pins.parts)
-        return {one.id for one in self._mine() if one.id in kept or one.id not in self.state.led}
+        return {one.id for one in self._mine() if one.id in kept or one.id not in self.ownership.terms}
 
     def resign(self) -> None:
         """Give up what the broker leads no more, and what has a head of somebody else's."""
         for part in list(self._shown):
-            replica, term, ends = self.known.replicas.get(part), self.state.led.get(part), self.ends.get(part)
+            replica, term, ends = self.known.replicas.get(part), self.ownership.terms.get(part), self.ends.get(part)
             if not (replica and term and ends and self.known.leads(replica) and ends.leader_epoch == term.epoch):
                 self._end(part)
         if self.blockers:
@@ -94,12 +96,12 @@ class Leading:
             for part in list(self._shown):
                 await self.show(part)
                 self._describe(part)
-                self.state.notice(part, self.survey.heads.get(part))
+                self.ownership.observe_head(part, self.survey.heads.get(part))
 
     async def show(self, part: PartitionId) -> None:
         """Let the copier see what there is of *part* now."""
         state, showing, ends = self.state, self._shown.get(part), self.ends.get(part)
-        if showing is None or ends is None or ends.leader_epoch != state.epoch_of(part):
+        if showing is None or ends is None or ends.leader_epoch != self.ownership.leader_epoch(part):
             return
         replica = self.known.replicas.get(part, showing.replica)
         topic = self.known.topics.get(replica.name.topic)
@@ -111,7 +113,7 @@ class Leading:
         self._failing.well(part)
         self.blockers.pop(part, None)
         if view is not None and self._shown.get(part) is showing:
-            state.views[part] = view
+            state.views.put(view)
             self.copying.wake(part)
 
     def _mine(self) -> Iterator[Replica]:
@@ -152,7 +154,7 @@ class Leading:
         head = taken.head
         if head is None:
             state.catalog.set_log_start(part, self._first_offset(replica))
-        state.led[part] = Term(epoch, tuple(epochs), stamp_of(head))
+        self.ownership.terms[part] = Term(epoch, tuple(epochs), stamp_of(head))
         if head is not None and (head.epoch, head.node) == (epoch, state.node):
             return taken  # no other leader has been there since
         if not await self.publisher.heads([part]):
@@ -169,8 +171,8 @@ class Leading:
 
     def _end(self, part: PartitionId) -> None:
         """What the bucket has of it is another one's business."""
-        self.state.led.pop(part, None)
-        self.state.views.pop(part, None)
+        self.ownership.terms.pop(part, None)
+        self.state.views.remove(part)
         self._shown.pop(part, None)
         self.copying.forget(part)
         self.state.catalog.forget(part)

@@ -138,7 +138,7 @@ class WatchProcess(ArchiveProcess):
                 await asyncio.to_thread(try_keys, tierer.leading.survey.catalog, keeper.bucket)
             except (*BUCKET_ERRORS, ClusterSilent) as error:
                 log.warning("cannot open the archive; retrying", extra={"why": str(error)})
-                tierer.state.claim_failed(error)
+                tierer.state.claim_status.record_failure(tierer.state.bucket.url, error)
                 await asyncio.sleep(retry_s)
                 retry_s = min(2 * retry_s, 30.0)
             else:

@@ -11,9 +11,9 @@ from tierd.base.spans import Span
 from tierd.remote.errors import NotFound
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.lifecycle import CopyState
+from tierd.tiering.state import TierState
 from tierd.tiering.watching.cuts import cut_out, fetch_good_part
 from tierd.tiering.watching.pins import Pins
-from tierd.tiering.watching.state import WatchState
 from tierd.tiering.watching.taking import Torn
 from tierd.tiering.watching.values import Ends, Replica, Stock
 from tierd.tiering.watching.views import across, in_a_row, view_of
@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 class Showing:
     """For as long as the broker leads it in one epoch. Loop thread only."""
 
-    state: WatchState
+    state: TierState
     pins: Pins
     folder: Path
     """For the part of a segment; what lies there is made anew."""

@@ -1,4 +1,8 @@
-"""What the parts of the tierer share where a Kafka cluster decides whose each partition is. Loop thread only."""
+"""Fencing in watch mode: the tierd on a partition's leader owns that partition's objects.
+
+There is no claim on the whole bucket. Each head records the leader epoch of its writer, and the higher epoch wins. See
+the section on watch mode in remote/LAYOUT.md.
+"""
 
 import logging
 from dataclasses import dataclass, field, replace
@@ -8,13 +12,13 @@ from tierd.remote.errors import ClaimLost
 from tierd.remote.heads import Head
 from tierd.remote.manifest import EpochStart
 from tierd.storage.view import PartitionView
+from tierd.tiering.ownership import Ownership
 from tierd.tiering.state import TierState
 
 log = logging.getLogger(__name__)
 
-
 Stamp = tuple[Uuid, int, int | None, int] | None
-"""Tells one version of a head from another; None: there is no head."""
+"""Identifies one version of a head. None means that there is no head."""
 
 
 def stamp_of(head: Head | None) -> Stamp:
@@ -23,64 +27,63 @@ def stamp_of(head: Head | None) -> Stamp:
 
 @dataclass(slots=True)
 class Term:
-    """The time in which this broker leads a partition, from when it was taken."""
+    """One period in which this tierd owns a partition because the watched broker leads it."""
 
     epoch: int
     lineage: tuple[EpochStart, ...]
-    """Of the leader's log."""
+    """The leader epoch history of the leader's log."""
     found: Stamp
-    """The head out of which the catalog was filled."""
+    """The head from which the catalog was loaded."""
     noticed: Stamp = None
-    """The last one of somebody else's that a look at the bucket has shown."""
+    """The last head by another writer that a bucket scan has found."""
 
 
 @dataclass(slots=True)
-class WatchState(TierState):
-    """The bucket is nobody's as a whole: every head says under which leader epoch it was written, and a later one wins
-    (remote/LAYOUT.md, "Beside a Kafka cluster")."""
+class LeaderOwnership(Ownership):
+    context: TierState
+    terms: dict[PartitionId, Term] = field(default_factory=dict)
+    """The partitions that the broker leads and that this tierd has acquired."""
 
-    led: dict[PartitionId, Term] = field(default_factory=dict)
-    """Partitions that this broker leads and that have been taken."""
+    async def verify(self, max_age_ms: int = 0) -> bool:
+        return self.context.held
 
-    def lose(self, detail: str, part: PartitionId) -> None:
-        """Somebody else has written of *part*: it is taken anew, if this broker still leads it."""
-        if self.led.pop(part, None) is not None:
-            log.info("partition is let go", extra={"partition": self.name_of(part), "why": detail})
+    def require_can_commit(self, part: PartitionId, epoch: int) -> None:
+        if part not in self.terms or self.leader_epoch(part) != epoch:
+            raise ClaimLost(f"this broker no longer leads {self.context.views.name_of(part)} in epoch {epoch}")
 
-    def epoch_of(self, part: PartitionId) -> int:
-        term = self.led.get(part)
-        return -1 if term is None else term.epoch
-
-    def checked_head(self, part: PartitionId, old: Head | None, new: Head) -> Head:
-        """Raises ClaimLost when *old* may name what the catalog does not know: the partition is taken anew then."""
-        term = self.led.get(part)
+    def prepare_head(self, part: PartitionId, old: Head | None, new: Head) -> Head:
+        """Raise ClaimLost if *old* may list segments that the catalog lacks. The partition is then acquired again."""
+        term = self.terms.get(part)
         if term is None or self._is_foreign(term, old):
-            raise ClaimLost("somebody else has written its head")
-        # Not joined to the old head's: leaders between the two may have written none, and their epochs are forgotten.
+            raise ClaimLost("another tierd has written the partition's head")
+        # The old head's epoch history is not merged in: leaders in between may have written no head, so their epochs
+        # would be missing.
         return replace(new, lineage=term.lineage, begun_at=old.begun_at if old else new.log_start)
 
-    def notice(self, part: PartitionId, head: Head | None) -> None:
-        """A look at the bucket has shown *head*, perhaps long ago: the next write finds out whether it is news."""
-        term = self.led.get(part)
-        if term is not None and self._is_foreign(term, head) and stamp_of(head) != term.noticed:
-            term.noticed = stamp_of(head)
-            self.catalog.touch_head(part)
+    def mark_fenced(self, part: PartitionId, detail: str) -> None:
+        """Release the partition. It is acquired again if the broker still leads it."""
+        if self.terms.pop(part, None) is not None:
+            log.info("released the partition", extra={"partition": self.context.views.name_of(part), "why": detail})
 
-    def _is_foreign(self, term: Term, head: Head | None) -> bool:
-        assert self.run is not None
-        return head is not None and head.incarnation != self.run.incarnation and stamp_of(head) != term.found
+    def owns(self, part: PartitionId) -> bool:
+        return part in self.terms
 
-    def looks_after(self, part: PartitionId) -> bool:
-        return part in self.led
+    def leader_epoch(self, part: PartitionId) -> int:
+        term = self.terms.get(part)
+        return -1 if term is None else term.epoch
 
-    def is_begun(self, view: PartitionView) -> bool:
-        """Never: what leaves Kafka's disk is Kafka's business."""
+    def is_log_reconciled(self, view: PartitionView) -> bool:
+        """Always False, because Kafka manages its own local log."""
         return False
 
-    def require_committing(self, part: PartitionId, epoch: int) -> None:
-        """Raises ClaimLost when this broker leads *part* no more, or in another epoch."""
-        if part not in self.led or self.epoch_of(part) != epoch:
-            raise ClaimLost(f"{self.name_of(part)} is not led in epoch {epoch} any more")
+    def observe_head(self, part: PartitionId, head: Head | None) -> None:
+        """Schedule a head write if a scan found another writer's head. The write shows whether the scan was stale."""
+        term = self.terms.get(part)
+        if term is not None and self._is_foreign(term, head) and stamp_of(head) != term.noticed:
+            term.noticed = stamp_of(head)
+            self.context.catalog.touch_head(part)
 
-    def require_owned(self, within_ms: int = 0) -> None:
-        """There is no claim on the whole bucket."""
+    def _is_foreign(self, term: Term, head: Head | None) -> bool:
+        run = self.context.claim_status.run
+        assert run is not None
+        return head is not None and head.incarnation != run.incarnation and stamp_of(head) != term.found

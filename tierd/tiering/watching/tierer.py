@@ -43,7 +43,7 @@ from tierd.tiering.watching.hints import Hints
 from tierd.tiering.watching.keeping import Keeping
 from tierd.tiering.watching.known import Known
 from tierd.tiering.watching.leading import Leading
-from tierd.tiering.watching.state import WatchState
+from tierd.tiering.watching.state import LeaderOwnership
 from tierd.tiering.watching.unarchived import UnarchivedPartitions
 from tierd.tiering.watching.values import Ends
 
@@ -57,8 +57,6 @@ _REPORT_MS = 60_000
 
 class WatchTierer(Tierer):
     """`enter` the bucket, and `follow` the broker; `schedule` begins what happens by the clock."""
-
-    state: WatchState
 
     def __init__(
         self,
@@ -75,7 +73,15 @@ class WatchTierer(Tierer):
     ) -> None:
         """*survey*: what the bucket has of all partitions; somebody else keeps it looking."""
         super().__init__(
-            options, clock, bucket, catalog, Untouched(), disk=disk, forget=forget, fatal=fatal, kind=WatchState
+            options,
+            clock,
+            bucket,
+            catalog,
+            Untouched(),
+            disk=disk,
+            forget=forget,
+            fatal=fatal,
+            ownership=LeaderOwnership,
         )
         assert options.watch is not None
         self.state.node = options.node_id
@@ -93,8 +99,10 @@ class WatchTierer(Tierer):
             survey.settled,
             options.watch.is_vouched_for,
         )
+        assert isinstance(self.state.ownership, LeaderOwnership)
         self.leading = Leading(
             self.state,
+            self.state.ownership,
             known,
             asking.book.known,
             self.keeping.pins,
@@ -124,7 +132,7 @@ class WatchTierer(Tierer):
         """
         state = self.state
         check_keys(state.catalog, state.bucket.ring)
-        state.run = Run(epoch=0, incarnation=Uuid(os.urandom(16)), topics=(), held=True)
+        state.claim_status.run = Run(epoch=0, incarnation=Uuid(os.urandom(16)), topics=(), held=True)
         if state.bucket.url.startswith("s3:") and not await probe_bucket(state):
             raise StartRefused(
                 f"{state.bucket.url} has no conditional writes (If-Match, If-None-Match): the tierds of a cluster would"
@@ -133,7 +141,7 @@ class WatchTierer(Tierer):
         asking, log_dirs = self.following.asking, self.keeping.log_dirs
         log_dirs.cluster_id = cluster_id = log_dirs.cluster_id or await asking.aside(asking.cluster.fetch_cluster_id)
         await state.blocking(lambda: enter(state.bucket, state.catalog, cluster_id, state.clock.now_ms()))
-        state.set_claim(Claim(state=ClaimState.HELD, epoch=0))
+        state.claim_status.update(Claim(state=ClaimState.HELD, epoch=0))
         if state.bucket.url.startswith("s3:"):
             self._spawn(look_at_bucket(state))
 
@@ -172,7 +180,7 @@ class WatchTierer(Tierer):
         self._pace.note(now_ms, self.copying.totals.bytes)
         failures = [one for one in state.failures.current() if one.operation is Operation.ARCHIVE]
         notes = [*summarize(failures), *self.following.notes()]
-        news = (len(state.led), self.copying.totals.segments, notes)
+        news = (len(self.leading.ownership.terms), self.copying.totals.segments, notes)
         last_ms, last = self._reported
         if not state.held or now_ms - last_ms < (_REPORT_MS if news == last else state.options.remote.head_interval_ms):
             return
@@ -183,7 +191,7 @@ class WatchTierer(Tierer):
             host=socket.gethostname(),
             tierd=__version__,
             written_ms=state.clock.now_ms(),
-            partitions=len(state.led),
+            partitions=len(self.leading.ownership.terms),
             waiting_segments=len(waiting),
             waiting_bytes=sum(segment.size_bytes for segment in waiting),
             oldest_waiting_ms=min((segment.append_ms for segment in waiting), default=None),

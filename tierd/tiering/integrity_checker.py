@@ -1,0 +1,112 @@
+"""Checks that committed segments are still intact in the bucket, and starts their repair if they are not.
+
+A check costs one LIST request. A missing manifest is rewritten from the catalog where possible. Any other fault is
+recorded as a loss, which blocks eviction and makes the scheduler upload the local segment again.
+"""
+
+import logging
+from collections.abc import Callable, Sequence
+
+from tierd.base.errors import TierdError
+from tierd.base.ids import PartitionId, Uuid
+from tierd.config.topic import DAY_MS
+from tierd.remote.errors import ClaimLost
+from tierd.storage.view import PartitionView
+from tierd.tiering.lifecycle import CopyState
+from tierd.tiering.losses import faults, faults_of, list_objects
+from tierd.tiering.recommit import commit_again, lacks_only_manifest
+from tierd.tiering.rows import CatalogSegment
+from tierd.tiering.state import TierState
+from tierd.tiering.suspects import Suspects
+
+log = logging.getLogger(__name__)
+
+
+class IntegrityChecker:
+    """Runs on the event loop; requests run in threads. The checks raise RemoteUnavailable."""
+
+    def __init__(self, context: TierState, schedule_upload: Callable[[PartitionId], None]) -> None:
+        self._context = context
+        self._schedule_upload = schedule_upload
+        self._suspects = Suspects(context)
+        self._reported_keys: set[str] = set()
+        self._checked_ms: dict[PartitionId, int] = {}
+        """Monotonic time of the last check of all segments of each partition."""
+
+    def suspect_object(self, part: PartitionId, key: str) -> bool:
+        """Record that a read found *key* missing or corrupt. Return True for the first report of this key.
+
+        The next `check_if_due` lists all objects of the partition and reads the whole segment.
+        """
+        self._suspects.add(part, key)
+        self._checked_ms.pop(part, None)
+        is_new = key not in self._reported_keys
+        self._reported_keys.add(key)
+        return is_new
+
+    def suspect_range(self, part: PartitionId, start: int, stop: int) -> int:
+        """Like `suspect_object`, for every segment that overlaps [start, stop). Return their number."""
+        self._checked_ms.pop(part, None)
+        return self._suspects.add_range(part, start, stop)
+
+    async def check_if_due(self, view: PartitionView) -> None:
+        """Check the whole partition after startup and then daily. Evictions never check remote-only segments."""
+        now_ms = self._context.clock.monotonic_ms()
+        checked_ms = self._checked_ms.get(view.id)
+        if checked_ms is None or now_ms - checked_ms >= DAY_MS:
+            await self.check_partition(view)
+            await self._suspects.look(view.id)
+            self._checked_ms[view.id] = now_ms
+
+    async def check_partition(self, view: PartitionView) -> None:
+        rows = self._context.catalog.segments(view.id, CopyState.COPY_FINISHED)
+        await self.check_segments(view, [row for row in rows if row.released_ms is None])
+
+    async def check_segments(self, view: PartitionView, rows: Sequence[CatalogSegment]) -> None:
+        """Check *rows*, which are in offset order. Rewrite missing manifests and record the other faults."""
+        if not rows:
+            return
+        context, stop = self._context, max(row.remote.next_base for row in rows)
+        listed = await context.blocking(lambda: list_objects(context.bucket.store, context.bucket.keys, rows))
+        found = faults_of(rows, listed)
+        local = [row for row in rows if row.remote.next_base > view.local_start and row.remote.segment_id not in found]
+        await self._suspects.check_new_etags(local, listed)
+        current_ids = context.catalog.ids_in(view.id, rows[0].remote.base, stop)
+        checked = [row for row in rows if row.remote.segment_id in current_ids]  # the others were replaced meanwhile
+        for row in checked:
+            if (fault := found.get(row.remote.segment_id)) and await self.repair_manifest(view, row, fault):
+                del found[row.remote.segment_id]
+        if context.losses.note(view.id, str(view.name), checked, found):
+            context.tell(view.id)
+
+    async def find_faults(self, part: PartitionId, rows: Sequence[CatalogSegment]) -> dict[Uuid, str]:
+        """Return the fault of each missing or corrupt segment. For dry runs: nothing is recorded or repaired."""
+        losses, bucket = self._context.losses, self._context.bucket
+        corrupt = {loss.segment_id: loss.why for loss in losses.of(part) if losses.is_damaged(loss.segment_id)}
+        return corrupt | await self._context.blocking(lambda: faults(bucket.store, bucket.keys, rows))
+
+    async def repair_manifest(self, view: PartitionView, row: CatalogSegment, fault: str) -> bool:
+        """Rewrite the segment's manifest if nothing else is wrong with it. Return whether it is intact now."""
+        context, is_corrupt = self._context, self._context.losses.is_damaged(row.remote.segment_id)
+        if not context.held or is_corrupt or not lacks_only_manifest(row, fault, view):
+            return False
+        fields = {"partition": str(view.name), "base": row.remote.base}
+        try:
+            await context.blocking(lambda: commit_again(context, row))
+        except ClaimLost as lost:
+            context.ownership.mark_fenced(view.id, str(lost))
+            return False
+        except TierdError as error:
+            log.warning("cannot rewrite a missing manifest: %s", error, extra=fields)
+            return False
+        log.warning("rewrote a missing manifest from the catalog", extra=fields)
+        return True
+
+    def schedule_repairs(self, part: PartitionId) -> None:
+        """Have the partition's lost segments uploaded again, except those below the log start offset."""
+        if not self._context.losses.of(part):
+            return
+        rows = self._context.catalog.segments(part, CopyState.COPY_FINISHED)
+        if self._context.losses.mended(part, [row for row in rows if row.released_ms is not None]):
+            self._context.tell(part)
+        self._schedule_upload(part)

@@ -74,7 +74,7 @@ def test_a_bucket_that_no_tierd_wrote_has_no_limits(capsys: pytest.CaptureFixtur
     ended = tierd(capsys, "retention", "--dry-run", "--remote", f"file:{bucket}", "--json")
     document = json.loads(ended.out)
     assert document["partitions"] == []
-    assert "no settings" in document["trouble"]
+    assert "no retention settings" in document["trouble"]
     state, config = tmp_path / "archive", tmp_path / "tierd.toml"
     (state / "local").mkdir(parents=True)  # an archive's state directory
     config.write_text(f'remote.url = "file:{bucket}"\n')

@@ -13,8 +13,8 @@ from kit.archived import Serving, aiven_bucket, fetched, local, read_on, serving
 from kit.golden import golden
 from kit.tiers import until
 from tierd.broker.operations import Operation, bits
-from tierd.cli.offline import offline_status
 from tierd.config.load import Options, load
+from tierd.daemon.offline.status import offline_status
 from tierd.storage.batch import walk
 from tierd.storage.txnindex import parse_txn_index
 from tierd.wire.errors import ErrorCode

@@ -11,13 +11,13 @@ from tierd.base.clock import SystemClock
 from tierd.base.errors import StartRefused
 from tierd.base.exits import Exit
 from tierd.broker.registry import Registry
-from tierd.cli.offline import check_there, registered
 from tierd.cli.places import dry_run_option, json_option, place_options
 from tierd.cli.screen import print_json
 from tierd.config.load import Options, load
 from tierd.config.model import OWN, Settings
 from tierd.config.state_files import REGISTRY
 from tierd.daemon.assign_ids import Assignment, IdOrigin, assign_topic_ids
+from tierd.daemon.offline.state_reader import read_registry, require_directories
 from tierd.daemon.remote_binding import is_bound, with_stored_remote
 from tierd.daemon.state import stored_remote
 from tierd.remote.failures import printable
@@ -60,12 +60,12 @@ def assign_ids(
     settings = load(Options(config=config, data=data, state=state, remote=remote, sets=sets), need_data=True)
     if settings.mode != OWN:
         raise click.UsageError(f"assign-ids is for mode own; mode {settings.mode} never changes partition directories")
-    check_there(settings.data_dirs)
+    require_directories(settings.data_dirs)
     clock, disk = SystemClock(), PosixDisk()
     with ExitStack() as stack:
         for path in () if dry_run else settings.data_dirs:
             stack.callback(DirectoryLock(path).release)
-        rows, _ = registered(settings.state_dir / REGISTRY)
+        rows, _ = read_registry(settings.state_dir / REGISTRY)
         settings = with_stored_remote(settings)
         _check_bucket(settings)
         url = settings.remote.url

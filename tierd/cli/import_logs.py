@@ -17,12 +17,12 @@ from tierd.base.errors import StartRefused, Usage
 from tierd.base.exits import Exit
 from tierd.base.ids import ID_BYTES, TopicPartition, Uuid
 from tierd.cli.alone import alone_in
-from tierd.cli.offline import check_there
 from tierd.cli.places import dry_run_option, json_option
 from tierd.cli.screen import print_json, size, verb_progress
 from tierd.config.load import Options, load
 from tierd.config.model import Settings
 from tierd.config.state_files import CATALOG, REGISTRY
+from tierd.daemon.offline.state_reader import require_directories
 from tierd.remote.failures import printable
 from tierd.remote.keyring import load_ring
 from tierd.remote.open import Bucket, limits_of, open_store, parse_location
@@ -79,7 +79,7 @@ def import_logs(
     if (settings.state_dir / REGISTRY).exists():
         raise StartRefused(f"{settings.state_dir} is the state directory of a daemon: use another --state")
     directories = tuple(path.absolute() for path in sources)
-    check_there(directories)
+    require_directories(directories)
     _check_outside(directories, settings)
     found = find_sources(directories, topics, replace(settings.topic_defaults, tiering=True), include_active=active)
     if dry_run:

@@ -6,6 +6,7 @@ from typing import Any
 
 import click
 
+from tierd.base.errors import Usage
 from tierd.config.load import Options, load
 from tierd.config.model import Settings
 
@@ -32,3 +33,14 @@ dry_run_option = click.option("--dry-run", is_flag=True, help="Only say what wou
 def settings_at(config: Path | None, data: tuple[Path, ...], state: Path | None) -> Settings:
     """Raises SettingsError when no place is named."""
     return load(Options(config=config, data=data, state=state))
+
+
+def has_files(settings: Settings) -> bool:
+    """Whether the state directory or a data directory exists. A mistyped path must not be reported as empty."""
+    return settings.state_dir.exists() or any(path.exists() for path in settings.data_dirs)
+
+
+def require_bucket_url(settings: Settings) -> str:
+    if settings.remote.url is None:
+        raise Usage("no bucket given: pass --remote URL")
+    return settings.remote.url

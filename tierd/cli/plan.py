@@ -17,6 +17,7 @@ from tierd.config.model import Settings
 from tierd.config.resolve import LOCAL_ONLY_TOPICS
 from tierd.config.state_files import REGISTRY
 from tierd.config.topic import MIB
+from tierd.daemon.offline.state_reader import data_dirs_of, read_registry, require_directories, scan_data_directory
 from tierd.storage import names
 from tierd.tiering.forecast import Assumed, Found, forecast
 
@@ -66,17 +67,12 @@ def plan(
 
 def _found(settings: Settings) -> Iterator[Found]:
     """Partitions that would be tiered."""
-    from tierd.cli.offline import check_there, data_dirs_of, partitions_of, registered
-
-    check_there(data_dirs_of(settings))
-    topics, _ = registered(settings.state_dir / REGISTRY)
+    require_directories(data_dirs_of(settings))
+    topics, _ = read_registry(settings.state_dir / REGISTRY)
     known = {row.name: row for row in topics}
     layers = replace(settings.topic_defaults, tiering=True)
     for path in data_dirs_of(settings):
-        partitions, error = partitions_of(path)
-        if error is not None:
-            raise error
-        for tp, local in partitions.items():
+        for tp, local in scan_data_directory(path):
             row = known.get(tp.topic)
             adopted = row is None or row.adopted
             limits = layers.resolve(tp.topic, row.config if row else {}, adopted=adopted)

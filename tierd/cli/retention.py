@@ -1,8 +1,6 @@
 """`tierd retention --dry-run`: what retention will let go, when and why; of a daemon, of its files, or of a bucket."""
 
-import time
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -10,18 +8,15 @@ from typing import Any
 
 import click
 
-from tierd.base.errors import StartRefused, Usage
-from tierd.base.ids import PartitionId, TopicPartition
 from tierd.cli.arguments import Duration
 from tierd.cli.client import NotRunning, ask
-from tierd.cli.places import json_option, place_options
+from tierd.cli.places import has_files, json_option, place_options, require_bucket_url
 from tierd.cli.screen import print_json, size
 from tierd.config.load import Options, load
 from tierd.config.model import Settings
 from tierd.config.state_files import ARCHIVE_DATA
 from tierd.config.topic import DAY_MS
 from tierd.config.units import show_ms
-from tierd.tiering.outlook import Outlook
 
 
 @click.command("retention")
@@ -67,74 +62,24 @@ def _of_place(settings: Settings, within_ms: int, topic: str | None) -> dict[str
     if settings.is_archive or (settings.state_dir / ARCHIVE_DATA).is_dir():
         return _of_bucket(settings, within_ms, topic)
     try:
-        found: dict[str, Any] = ask(settings.control_socket, "retention", within_ms=within_ms, topic=topic).result
-        return found
+        document: dict[str, Any] = ask(settings.control_socket, "retention", within_ms=within_ms, topic=topic).result
+        return document
     except NotRunning:
-        if not settings.state_dir.exists() and not any(place.exists() for place in settings.data_dirs):
-            raise  # a misspelt place is not an empty one
-    from tierd.cli.offline_views import offline, offline_outlooks  # heavy, and needless beside a daemon
+        if not has_files(settings):
+            raise
+    from tierd.daemon.offline.retention_preview import preview_stored_state  # slow to import
 
-    now_ms = _now_ms()
-    with offline(settings) as left:
-        outlooks = [
-            one
-            for one in offline_outlooks(left, now_ms=now_ms, within_ms=within_ms)
-            if not one.is_empty and topic in (None, one.topic)
-        ]
-        if topic is not None and not outlooks and all(view.name.topic != topic for view in left.views):
-            raise Usage("; ".join([f"there is no topic {topic!r}", *left.unread]))
-        trouble = None if left.is_known else "what the bucket has is not known: the state directory has no catalog"
-        return _document(outlooks, now_ms, within_ms, trouble=trouble, unread=left.unread)
+    return preview_stored_state(settings, within_ms, topic)
 
 
 def _of_bucket(settings: Settings, within_ms: int, topic: str | None) -> dict[str, Any]:
-    """Topic settings are those of the bucket; of one that tierd did not write nobody knows any, and nothing goes."""
-    from tierd.cli.offline_views import remote_only
     from tierd.cli.surveying import survey
+    from tierd.daemon.offline.retention_preview import preview_bucket
     from tierd.daemon.remote_binding import with_stored_remote
-    from tierd.tiering import ahead
 
     settings = with_stored_remote(settings)
-    url = settings.remote.url
-    if url is None:
-        raise Usage("say which bucket: --remote URL")
-    now_ms, found = _now_ms(), []
-    layers = replace(settings.topic_defaults, tiering=True)
-    with survey(settings, url) as look:
-        topics = look.look().values()
-        if not topics and not look.has_owner:
-            raise StartRefused(f"{url} holds no archive and no segment: check --remote")
-        if topic is not None and all(shown.name != topic for shown in topics):
-            raise Usage(f"{url} has no topic {topic!r}")
-        for shown in topics:
-            for number, one in enumerate(shown.partitions if topic in (None, shown.name) else ()):
-                part = PartitionId(shown.topic_id, number)
-                limits = layers.resolve(shown.name, shown.config, adopted=not look.has_owner)
-                view = remote_only(
-                    part, TopicPartition(shown.name, number), limits, log_start=one.log_start, log_end=one.log_end
-                )
-                look.catalog.know(part, shown.name, limits.tierd_delete_delay_ms)
-                found.append(ahead.look(look.catalog, view, (), now_ms=now_ms, within_ms=within_ms))
-        trouble = None if look.has_owner else "no tierd wrote this bucket: it has no settings, and nothing goes"
-    return _document([one for one in found if not one.is_empty], now_ms, within_ms, trouble=trouble, unread=())
-
-
-def _document(
-    outlooks: Sequence[Outlook], now_ms: int, within_ms: int, *, trouble: str | None, unread: Sequence[str]
-) -> dict[str, Any]:
-    """As a running daemon's; offsets are exclusive at the end."""
-    return {
-        "running": False,
-        "now_ms": now_ms,
-        "within_ms": within_ms,
-        "trouble": trouble,
-        "unread": list(unread),
-        "partitions": [one.document() for one in outlooks],
-    }
-
-
-def _now_ms() -> int:
-    return time.time_ns() // 1_000_000
+    with survey(settings, require_bucket_url(settings)) as bucket_survey:
+        return preview_bucket(settings, bucket_survey, within_ms, topic)
 
 
 def _show(document: Mapping[str, Any]) -> None:

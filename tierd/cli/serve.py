@@ -119,7 +119,7 @@ def run(
         log.info("%s", line)
     for line in cautions(settings):
         log.warning("%s", line)
-    from tierd import daemon  # heavy: everything that runs
+    from tierd.daemon.run import run as run_daemon  # slow to import
 
     effective = _with_stored_connection(settings)
     for name in ("endpoint", "region", "ca_bundle"):
@@ -127,7 +127,7 @@ def run(
             log.info(
                 "using a setting stored in the state directory", extra={f"remote.s3.{name.replace('_', '.')}": value}
             )
-    return daemon.run(
+    return run_daemon(
         effective,
         lambda: _with_stored_connection(read()),
         take_over=take_over,

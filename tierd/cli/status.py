@@ -11,10 +11,10 @@ from rich.markup import escape
 from rich.table import Table
 
 from tierd.cli.client import NotRunning, ask
-from tierd.cli.offline import offline_status
-from tierd.cli.places import json_option, place_options, settings_at
+from tierd.cli.places import has_files, json_option, place_options, settings_at
 from tierd.cli.refused import refused_line
 from tierd.cli.screen import age, print_json, size
+from tierd.daemon.offline.status import offline_status
 from tierd.remote.view import ClaimState
 
 COLUMNS = (
@@ -47,8 +47,8 @@ def status(config: Path | None, data: tuple[Path, ...], state: Path | None, as_j
     try:
         document = ask(settings.control_socket, "status").result
     except NotRunning:
-        if not settings.state_dir.exists() and not any(place.exists() for place in settings.data_dirs):
-            raise  # a misspelt place is not an empty one
+        if not has_files(settings):
+            raise
         document = offline_status(settings) | {"failures": None}
     if as_json:
         print_json(document)

@@ -6,13 +6,11 @@ from typing import Any
 
 import click
 
-from tierd.base.errors import Usage
 from tierd.base.ids import TopicPartition
 from tierd.cli.arguments import Partition
 from tierd.cli.client import NotRunning, ask
-from tierd.cli.places import json_option, place_options, settings_at
+from tierd.cli.places import has_files, json_option, place_options, settings_at
 from tierd.cli.screen import print_json, size
-from tierd.config.model import Settings
 
 QUESTIONS = {
     "copy": ("are not in the bucket", "all that is there to copy is in the bucket"),
@@ -46,9 +44,11 @@ def why(
     try:
         answers: Mapping[str, Any] = ask(settings.control_socket, "why", topic=topic, partition=number).result
     except NotRunning:
-        if not settings.state_dir.exists() and not any(place.exists() for place in settings.data_dirs):
+        if not has_files(settings):
             raise
-        answers = _offline(settings, TopicPartition(topic, number))
+        from tierd.daemon.offline.why import explain_offline  # slow to import
+
+        answers = explain_offline(settings, TopicPartition(topic, number))
     failures = answers.get("failures")
     if as_json:
         found = {"question": question, "why": answers[question], "failures": failures}
@@ -58,17 +58,6 @@ def why(
     for failure in failures or ():
         click.echo(f"failing: {failure['where']}: {failure['detail']}")
     return 0
-
-
-def _offline(settings: Settings, name: TopicPartition) -> dict[str, Any]:
-    """As a daemon's answer: as far as the files tell."""
-    from tierd.cli.offline_views import offline, offline_reasons  # heavy, and needless beside a daemon
-
-    with offline(settings) as left:
-        found = offline_reasons(left, name)
-    if found is None:
-        raise Usage(f"there is no partition {name}")
-    return found
 
 
 def _show(name: str, question: str, found: Mapping[str, Any] | None) -> None:

@@ -1,5 +1,1 @@
-"""Builds the parts of a running tierd, joins them, and ends them in order."""
-
-from tierd.daemon.run import run
-
-__all__ = ["run"]
+"""The daemon process: starts the broker and the tierer, connects them, and shuts them down in order."""

@@ -1,0 +1,116 @@
+"""The `tierd status` document of a stopped daemon. Values that only a running daemon knows are None."""
+
+import os
+import time
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+from tierd import __version__
+from tierd.base.errors import CorruptFile
+from tierd.base.ids import Uuid
+from tierd.broker.partition_status import PartitionStatus
+from tierd.broker.problems import Kind, lost_offsets
+from tierd.broker.registry import TopicRow
+from tierd.broker.status import untiered
+from tierd.config.model import Settings
+from tierd.config.resolve import is_internal
+from tierd.config.state_files import ARCHIVE_DATA, SET_ASIDE
+from tierd.daemon.offline.state_reader import STOPPED, LocalPartition, StoredPartition, StoredState, open_catalog
+from tierd.storage.directory import NO_TOPIC_ID
+from tierd.storage.disk import PosixDisk
+from tierd.storage.gaps import GapFile, Recorded
+from tierd.storage.identity import read_identity
+from tierd.tiering.archive.naming import Claimant, names_of
+from tierd.tiering.catalog import Catalog
+
+_NO_ID = f"{NO_TOPIC_ID}; if Kafka never assigned one, run `tierd assign-ids` (docs/import.md)"
+
+
+def offline_status(settings: Settings) -> dict[str, object]:
+    """Return the status document. Raise StartRefused if the registry or the catalog cannot be read."""
+    state = StoredState(settings)
+    if state.errors and len(state.errors) == len(state.directories):
+        raise next(iter(state.errors.values()))
+    with open_catalog(settings) as catalog:
+        if catalog is not None and (settings.state_dir / ARCHIVE_DATA).is_dir():
+            state.topics += _archive_topics(catalog)
+        partitions = list(state.partitions(catalog))
+    rows = [_partition_row(stored, settings.state_dir / SET_ASIDE, state.defaults.tiering) for stored in partitions]
+    unknown = {"epoch": None, "claim": None, "trouble": None, "set_aside": None, "unidentified": None}
+    directories = [
+        _directory_row(path, len(names), state.errors.get(path)) for path, names in state.directories.items()
+    ]
+    lost = [
+        {"kind": Kind.LOST.value, "where": f"{row['topic']}-{row['partition']}", "detail": lost_offsets(*gap)}
+        for row in rows
+        for gap in row["gaps"]
+    ]
+    identified = {row["topic"] for row in rows if row["topic_id"] is not None}
+    without_id = [
+        {"kind": Kind.UNIDENTIFIED.value, "where": str(stored.local.directory / str(stored.name)), "detail": _NO_ID}
+        for stored in partitions
+        if stored.local and stored.name.topic not in identified and not is_internal(stored.name.topic)
+    ]
+    known = {"directories": directories, "problems": [*lost, *without_id], "partitions": rows}
+    return {"version": __version__, "running": False, **unknown, **known}
+
+
+def _directory_row(path: Path, partitions: int, error: OSError | None) -> dict[str, object]:
+    try:
+        meta, stat = read_identity(path), os.statvfs(path)
+        directory_id = None if meta is None or meta.directory_id is None else str(meta.directory_id)
+        free_bytes = None if meta is None else stat.f_bavail * stat.f_frsize
+    except (OSError, CorruptFile):
+        directory_id, free_bytes = None, None
+    return {
+        "path": str(path),
+        "id": directory_id,
+        "state": "offline" if error else "online",
+        "reason": str(error) if error else None,
+        "free_bytes": free_bytes,
+        "partitions": partitions,
+    }
+
+
+def _archive_topics(catalog: Catalog) -> list[TopicRow]:
+    """Return the topics of archive mode, which are only in the catalog, under the names that clients see."""
+    counts: dict[tuple[str, Uuid], int] = {}
+    newest_ms: dict[Uuid, int] = {}
+    for row in catalog.partitions():
+        topic_id, last = row.part.topic_id, catalog.last(row.part)
+        counts[row.topic, topic_id] = max(row.part.partition + 1, counts.get((row.topic, topic_id), 0))
+        newest_ms[topic_id] = max(newest_ms.get(topic_id, 0), last.remote.append_ms if last else 0)
+    served_names = names_of(Claimant(topic, topic_id, newest_ms[topic_id]) for topic, topic_id in counts)
+    return [
+        TopicRow(id=topic_id, name=served_names[topic_id], partitions=count, created_ms=0, adopted=True)
+        for (_, topic_id), count in counts.items()
+    ]
+
+
+def _partition_row(stored: StoredPartition, quarantine: Path, has_bucket: bool) -> dict[str, Any]:
+    name, local, tiered = stored.name, stored.local, stored.settings.remote_storage_enable
+    is_lagging = (stored.log_end or 0) > (stored.copied_to or 0)
+    waiting = (STOPPED if is_lagging else None) if tiered else untiered(name.topic, has_tier=has_bucket)
+    gaps = GapFile(quarantine, PosixDisk(), name, stored.topic_id).load() if stored.topic_id else Recorded()
+    return PartitionStatus(
+        topic=name.topic,
+        topic_id=str(stored.topic_id) if stored.topic_id else None,
+        partition=name.partition,
+        directory=str(local.directory) if local else None,
+        log_start=stored.log_start,
+        local_start=max(local.segments[0].base, stored.log_start or 0) if local else stored.log_end,
+        copied_to=stored.copied_to,
+        log_end=stored.log_end,
+        gaps=[list(gap) for gap in (*gaps.found, *gaps.lost)],
+        local_bytes=sum(segment.size_bytes for segment in local.segments) if local else 0,
+        remote_bytes=stored.remote.size_bytes if stored.remote else None if has_bucket else 0,
+        oldest_uncopied_ms=_uncopied_age_ms(local, stored.copied_to or 0) if local and tiered and is_lagging else None,
+        waiting=asdict(waiting) if waiting else None,
+    ).row()
+
+
+def _uncopied_age_ms(local: LocalPartition, copied_to: int) -> int | None:
+    ends = [*(segment.base for segment in local.segments[1:]), local.log_end]
+    uncopied = [s for s, end in zip(local.segments, ends, strict=True) if end > copied_to and s.size_bytes]
+    return max(0, time.time_ns() // 1_000_000 - uncopied[0].append_ms) if uncopied else None

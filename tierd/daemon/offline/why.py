@@ -1,0 +1,38 @@
+"""The `tierd why` answers for a stopped daemon: that it is stopped, and what else would block each step."""
+
+import time
+from typing import Any
+
+from tierd.base.errors import Usage
+from tierd.base.ids import TopicPartition
+from tierd.broker.status import untiered
+from tierd.config.model import Settings
+from tierd.daemon.offline.state_reader import STOPPED, StoredState, open_catalog
+from tierd.tiering import ahead
+from tierd.tiering.losses import Losses
+from tierd.tiering.plan import uncopied
+from tierd.tiering.why import document, why_local, why_remote, why_uncopied
+
+
+def explain_offline(settings: Settings, name: TopicPartition) -> dict[str, Any]:
+    """Return the same document as a running daemon. Raise UsageError if neither tier has the partition."""
+    now_ms, state = time.time_ns() // 1_000_000, StoredState(settings)
+    with open_catalog(settings) as catalog:
+        stored = next((stored for stored in state.partitions(catalog) if stored.name == name), None)
+        if stored is None or (view := stored.view()) is None:
+            raise Usage(f"there is no partition {name}")
+        rows, committed = [], []
+        if catalog is not None:
+            rows = catalog.segments(view.id)
+            lost = {loss.segment_id for loss in Losses(catalog).of(view.id)}
+            committed = [(segment.base, segment.next_base) for segment in ahead.copies(catalog, view, lost)]
+        delay_ms = ahead.delay_of(None if catalog is None else catalog.partition(view.id))
+    waiting = STOPPED if view.settings.remote_storage_enable else untiered(name.topic, has_tier=True)
+    segments = uncopied(view, stored.copied_to)
+    is_lagging = bool(segments) or view.log_end > (stored.copied_to or 0)
+    answers = {
+        "copy": why_uncopied(view, waiting if is_lagging else None, segments),
+        "local": why_local(view, committed, now_ms=now_ms, trouble=STOPPED, waiting=waiting),
+        "remote": why_remote(view, rows, now_ms=now_ms, bucket_ms=now_ms, delay_ms=delay_ms, trouble=STOPPED),
+    }
+    return {question: document(why) for question, why in answers.items()}

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tierd.broker.pattern import MAX_STEPS, BadPattern, Pattern
+from tierd.broker.pattern import MAX_PATTERN_CHARS, BadPattern, Pattern
 
 CHARS = st.sampled_from(["a", "b", "-", "1", "\n", " ", "_"])
 ATOMS = st.sampled_from(
@@ -24,8 +24,9 @@ PATTERNS = st.recursive(
 )
 
 
-OTHERS = ["*", "a**", "a{2}{2}", "a{2,1}", "a{9999}", "(a{50}){50}", "\\", r"\1", r"\b", "(?i)a", "(?P<x>a)"]
-OTHERS += ["(" * 60 + ")" * 60, "a" * (MAX_STEPS + 1)]
+INVALID = ["(", ")", "a)", "[", "[a", "[]", "[b-a]", r"[a-\d]", "*", "a**", "a{2}{2}", "a{2,1}", "\\", r"\1", "(?=a)"]
+TOO_LARGE = ["a{9999}", "(a{50}){50}", "a" * (MAX_PATTERN_CHARS + 1), "a{1000}" * 9, r"\pL{100}"]
+TOO_LARGE += ["".join(f"(?P<g{n}>.*)" for n in range(17))]
 
 
 @given(PATTERNS, st.lists(CHARS, max_size=8).map("".join))
@@ -45,6 +46,11 @@ def test_as_python_answers(pattern: str, text: str) -> None:
         ("[+--]", ",", "a"),
         ("[a-]", "-", "b"),
         ("é|ü", "ü", "u"),
+        ("a.", "aü", "aüü"),
+        ("(?i)orders", "Orders", "order"),
+        ("(?P<x>a)[[:alpha:]]", "ab", "a1"),
+        (r"\pL+\b", "éa", "a1"),
+        (r"\Q.\E", ".", "a"),
     ],
 )
 def test_by_hand(pattern: str, takes: str, leaves: str) -> None:
@@ -52,13 +58,11 @@ def test_by_hand(pattern: str, takes: str, leaves: str) -> None:
     assert not Pattern(pattern).matches(leaves)
 
 
-@pytest.mark.parametrize(
-    "pattern",
-    ["(", ")", "a)", "[", "[a", "[]", "[b-a]", r"[\d-a\W]", r"[a-\d]", "[[:alpha:]]", *OTHERS],
-)
-def test_what_is_not_understood_is_refused(pattern: str) -> None:
+@pytest.mark.parametrize("pattern", INVALID + TOO_LARGE)
+def test_invalid_or_oversized_pattern_is_rejected_silently(pattern: str, capfd: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(BadPattern):
         Pattern(pattern)
+    assert capfd.readouterr().err == ""
 
 
 def test_no_pattern_takes_for_ever() -> None:

@@ -160,7 +160,7 @@ def _ends(partitions: Partitions) -> list[int]:
 
 @pytest.fixture
 def soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(local_tier, "FIRST_AGAIN_S", 0.01)
+    monkeypatch.setattr(local_tier, "BACKOFF", Backoff(10, 10_000))
     monkeypatch.setattr(mending, "SEED_AGAIN_S", (0.01, 0.01))
 
 

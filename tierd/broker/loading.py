@@ -5,14 +5,14 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 from dataclasses import dataclass
 from typing import Any, Final, Generic, Protocol, TypeVar
 
+from tierd.base.backoff import Backoff
 from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
 
 _T = TypeVar("_T")
 
-_FIRST_PAUSE_MS: Final = 100
-_LAST_PAUSE_MS: Final = 60_000
-"""Between two tries: what is read may be large."""
+_BACKOFF: Final = Backoff(100, 60_000)
+"""Between attempts to load a partition, which may be large."""
 
 
 class OwnLog(Protocol):
@@ -52,7 +52,7 @@ class _Failure:
     """The last try, and when (monotonic) the next may be."""
 
     error: TierdError | OSError
-    pause_ms: int
+    count: int
     again_ms: int
 
 
@@ -92,9 +92,8 @@ class Loading(Generic[_T]):
         try:
             self.ready[index] = found = await self._load(index)
         except (TierdError, OSError) as error:
-            before = self._failed.get(index)
-            pause_ms = _FIRST_PAUSE_MS if before is None else min(2 * before.pause_ms, _LAST_PAUSE_MS)
-            self._failed[index] = _Failure(error, pause_ms, self._clock.monotonic_ms() + pause_ms)
+            count = self._failed[index].count + 1 if index in self._failed else 1
+            self._failed[index] = _Failure(error, count, self._clock.monotonic_ms() + _BACKOFF.delay_ms(count))
             raise
         self._failed.pop(index, None)
         return found

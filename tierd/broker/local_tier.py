@@ -4,6 +4,7 @@ import asyncio
 import logging
 from collections.abc import Mapping
 
+from tierd.base.backoff import Backoff
 from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId, Uuid
@@ -18,9 +19,8 @@ from tierd.storage.errors import Repairing, StorageFailed
 
 log = logging.getLogger(__name__)
 
-FIRST_AGAIN_S = 1.0
-LAST_AGAIN_S = 10.0
-"""Pauses before the bucket is asked again for what waiting partitions need: doubled from the first to the last."""
+BACKOFF = Backoff(1_000, 10_000)
+"""Between attempts to initialize the partitions that wait for the bucket."""
 
 _LOOKS = 16
 """Segments looked at before the loop serves others again."""
@@ -111,14 +111,13 @@ class LocalLog:
             self._beginning = self._ongoing.begin(self._begin_waiting(tier))
 
     async def _begin_waiting(self, tier: RemoteTier) -> None:
-        pause_s = FIRST_AGAIN_S
+        delays_s = BACKOFF.delays_s()
         while self._partitions.waiting and tier.claim.state is ClaimState.HELD:
             try:
                 await self._partitions.begin_waiting(tier)
             except (TierdError, OSError) as error:
                 log.error("partitions wait on for what the bucket has of them: %s", error)
-                await asyncio.sleep(pause_s)
-                pause_s = min(2 * pause_s, LAST_AGAIN_S)
+                await asyncio.sleep(next(delays_s))
 
     def topic_is_newer(self, topic_id: Uuid, config: Mapping[str, str]) -> None:
         """They hold at once: what shorter limits of old released would be gone for good. `Partitions.changes` has the

@@ -7,7 +7,7 @@ groups/admin.py and transactions/handlers.py. What is served in which versions s
 from collections.abc import Callable
 
 from tierd.broker.cluster_apis import DescribeCluster, DescribeQuorum, DescribeTopicPartitions
-from tierd.broker.config_apis import AlterConfigs, DescribeConfigs
+from tierd.broker.config_apis import AlterConfigs, DescribeConfigs, ListConfigResources
 from tierd.broker.create_partitions import CreatePartitions
 from tierd.broker.directory_apis import (
     AlterPartitionReassignments,
@@ -24,7 +24,7 @@ from tierd.broker.groups.handlers import GroupHandlers
 from tierd.broker.handler_types import ControlHandler
 from tierd.broker.list_offsets import ListOffsets
 from tierd.broker.metadata import Metadata
-from tierd.broker.node_apis import ElectLeaders, ListConfigResources, OffsetForLeaderEpoch
+from tierd.broker.node_apis import ElectLeaders, OffsetForLeaderEpoch
 from tierd.broker.offset_ids import OffsetsById
 from tierd.broker.operations import Operation
 from tierd.broker.parts import Parts

@@ -20,6 +20,9 @@ log = logging.getLogger(__name__)
 
 TOPIC, BROKER = 2, 4
 """Resource types on the wire."""
+_CLIENT_METRICS = 16
+_LISTABLE_TYPES = frozenset({TOPIC, BROKER, 8, _CLIENT_METRICS, 32})
+"""The types that Kafka lists. tierd has no logger (8), client metrics or group (32) resources."""
 _A_TURN = 10
 """Resources looked at before others are served; named more than once, they are shown once."""
 _SET, _DELETE, _APPEND, _SUBTRACT = range(4)
@@ -125,6 +128,25 @@ class AlterConfigs:
         """What is in force of each list: words come and go there, whoever has set it."""
         found = self._partitions.defaults.in_force(topic.name, topic.row.config, adopted=topic.row.adopted)
         return {setting.name: setting.text for setting in found if setting.name in _LISTS and setting.text is not None}
+
+
+class ListConfigResources:
+    """Lists the resources that DescribeConfigs can describe."""
+
+    def __init__(self, partitions: Partitions, node_id: int) -> None:
+        self._partitions = partitions
+        self._node_id = node_id
+
+    async def __call__(self, header: RequestHeader, request: Any) -> dict[str, object]:
+        requested = getattr(request, "resource_types", (_CLIENT_METRICS,))
+        wanted = frozenset(requested) or _LISTABLE_TYPES
+        if not wanted <= _LISTABLE_TYPES:
+            return {"error_code": ErrorCode.UNSUPPORTED_VERSION, "config_resources": ()}
+        names = [(topic.name, TOPIC) for topic in self._partitions.topics()] if TOPIC in wanted else []
+        if BROKER in wanted:
+            names.append((str(self._node_id), BROKER))
+        rows = [{"resource_name": name, "resource_type": kind} for name, kind in names]
+        return {"error_code": ErrorCode.NONE, "config_resources": rows}
 
 
 def _deletes(change: Any) -> bool:

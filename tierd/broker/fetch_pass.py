@@ -14,7 +14,6 @@ from tierd.broker.fetch_sessions import Asked
 from tierd.broker.partition import Partition
 from tierd.broker.partitions import Partitions
 from tierd.broker.remote_reads import RemoteReads, RemoteWant
-from tierd.broker.topic_table import name_of
 from tierd.storage.errors import OffsetOutOfRange, Repairing
 from tierd.storage.view import LogSlice
 from tierd.wire.errors import ErrorCode
@@ -95,11 +94,10 @@ class FetchPass:
 
     def watched(self, asked: Asked) -> list[Partition]:
         """The partitions that are there."""
-        names = self._partitions.names
         return [
             partition
             for topic, wanted in asked.request.topics
-            if (name := name_of(topic, names)) is not None
+            if (name := self._partitions.topic_name(topic)) is not None
             for want in wanted
             if (partition := self._partitions.get(name, want.partition)) is not None
         ]
@@ -107,7 +105,7 @@ class FetchPass:
     def _pass_some(self, done: Round, topic: int, wanted: Sequence[FetchPartition], asked: Asked) -> None:
         rows = done.rows[topic]
         key = asked.request.topics[topic][0]
-        name = name_of(key, self._partitions.names)
+        name = self._partitions.topic_name(key)
         if name is None:
             done.failed = True
             rows += [PartitionFetched(want.partition, self._unknown(key, want.partition, asked)) for want in wanted]

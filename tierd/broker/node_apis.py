@@ -3,7 +3,6 @@
 from collections.abc import Iterable
 from typing import Any, Final
 
-from tierd.broker.config_apis import BROKER, TOPIC
 from tierd.broker.partition import Partition
 from tierd.broker.partitions import Partitions
 from tierd.broker.turns import in_turns
@@ -13,9 +12,6 @@ from tierd.wire.header import RequestHeader
 Fields = dict[str, object]
 
 _PREFERRED, _UNCLEAN = 0, 1
-_CLIENT_METRICS: Final = 16
-_WITH_RESOURCES: Final = frozenset({TOPIC, BROKER, 8, _CLIENT_METRICS, 32})
-"""Types that Kafka lists; of loggers (8), client metrics and groups (32) there are none here."""
 _NOWHERE: Final = -1
 _A_TURN: Final = 200
 """Partitions of one request looked at before others are served."""
@@ -59,25 +55,6 @@ _WHY: Final = {
     ErrorCode.PREFERRED_LEADER_NOT_AVAILABLE: _OFFLINE,
     ErrorCode.ELIGIBLE_LEADERS_NOT_AVAILABLE: _OFFLINE,
 }
-
-
-class ListConfigResources:
-    """What DescribeConfigs can be asked about."""
-
-    def __init__(self, partitions: Partitions, node_id: int) -> None:
-        self._partitions = partitions
-        self._node_id = node_id
-
-    async def __call__(self, header: RequestHeader, request: Any) -> Fields:
-        asked = getattr(request, "resource_types", (_CLIENT_METRICS,))
-        wanted = frozenset(asked) or _WITH_RESOURCES
-        if not wanted <= _WITH_RESOURCES:
-            return {"error_code": ErrorCode.UNSUPPORTED_VERSION, "config_resources": ()}
-        names = [(topic.name, TOPIC) for topic in self._partitions.topics()] if TOPIC in wanted else []
-        if BROKER in wanted:
-            names.append((str(self._node_id), BROKER))
-        rows = [{"resource_name": name, "resource_type": kind} for name, kind in names]
-        return {"error_code": ErrorCode.NONE, "config_resources": rows}
 
 
 class OffsetForLeaderEpoch:

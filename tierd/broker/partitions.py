@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 
 from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile, DiskFull, RemoteUnavailable, StartRefused, TierdError
-from tierd.base.ids import PartitionId, TopicPartition, Uuid
+from tierd.base.ids import NO_ID, PartitionId, TopicPartition, Uuid
 from tierd.broker.adopting import listed, refuse_copies, refuse_strangers, say_what_is_missing, without_id
 from tierd.broker.changes import Changes
 from tierd.broker.error_map import code_of
@@ -22,7 +22,6 @@ from tierd.broker.partition import Partition
 from tierd.broker.ports import RemoteTier
 from tierd.broker.registry import Registry, TopicRow
 from tierd.broker.starts import Starts
-from tierd.broker.topic_table import TopicTable
 from tierd.config.resolve import TopicDefaults, is_internal
 from tierd.config.topic import TopicSettings
 from tierd.remote.view import ClaimState, RemotePartition
@@ -85,8 +84,9 @@ class Partitions:
         self.outages = Outages(registry, self.homes)
         self.clock = clock
         self._node_id = node_id
-        self._topics: TopicTable[Topic] = TopicTable()
-        self.names = self._topics.names
+        self._topics: dict[str, Topic] = {}
+        self.names: dict[bytes, str] = {}
+        """Topic names by topic id. Topics without an id are not included."""
         self._by_name: dict[tuple[str, int], Partition] = {}
         self._by_id: dict[PartitionId, Partition] = {}
         self._known_starts: set[TopicPartition] = set()
@@ -116,6 +116,10 @@ class Partitions:
 
     def topics(self) -> list[Topic]:
         return list(self._topics.values())
+
+    def topic_name(self, key: str | bytes) -> str | None:
+        """Resolve a request's topic name or topic id to a name. Return None for an unknown id."""
+        return self.names.get(key) if isinstance(key, bytes) else key
 
     def __iter__(self) -> Iterator[Partition]:
         """Those that are written to and looked after; `get` finds the others, too."""
@@ -213,7 +217,12 @@ class Partitions:
                 logs[number] = self._make_log(topic, number)
         for number, logged in sorted(logs.items()):
             self.take(topic, number, logged)
-        self._topics[row.name] = topic
+        return self._register(topic)
+
+    def _register(self, topic: Topic) -> Topic:
+        self._topics[topic.name] = topic
+        if topic.id != NO_ID:
+            self.names[topic.id.raw] = topic.name
         self.generation += 1
         return topic
 
@@ -293,10 +302,7 @@ class Partitions:
 
     def add(self, row: TopicRow) -> Topic:
         """Open an empty topic that the registry has; its partitions come with `making` and `made`."""
-        topic = Topic(row, self.defaults.resolve(row.name, row.config, adopted=row.adopted))
-        self._topics[row.name] = topic
-        self.generation += 1
-        return topic
+        return self._register(Topic(row, self.defaults.resolve(row.name, row.config, adopted=row.adopted)))
 
     def configure(self, topic: Topic, config: Mapping[str, str], tier: RemoteTier | None) -> None:
         """Make *config*, which the registry has, all that is set for the topic. Raises TopicConfigError, and nothing
@@ -331,6 +337,7 @@ class Partitions:
         """Take a topic away from clients; its directories are still to be renamed."""
         if self._topics.get(topic.name) is topic:
             del self._topics[topic.name]
+            self.names.pop(topic.id.raw, None)
         self.generation += 1
         gone = []
         for number, partition in topic.partitions.items():

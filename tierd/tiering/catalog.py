@@ -4,8 +4,11 @@ One connection under one lock, usable from any thread. Each writing method is on
 (0.1 ms measured, ARCHITECTURE.md), so a power cut leaves whole steps only. On a full disk it raises DiskFull.
 """
 
+import json
 import sqlite3
-from collections.abc import Iterable, Sequence
+import threading
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Self
@@ -16,12 +19,13 @@ from tierd.base.spans import Span, covers
 from tierd.remote.heads import Gap
 from tierd.remote.keys import Keys, ObjectKind, SegmentName
 from tierd.remote.view import RemotePartition
-from tierd.storage.database import open_database
+from tierd.storage.database import meanings, open_database, transaction
 from tierd.storage.view import SegmentView
 from tierd.tiering import lifecycle
 from tierd.tiering.accepted import AcceptedGaps
 from tierd.tiering.dropped import DroppedOffsets
 from tierd.tiering.lifecycle import CopyState
+from tierd.tiering.options import TopicState
 from tierd.tiering.rows import (
     ADOPTED,
     COLUMNS,
@@ -33,7 +37,6 @@ from tierd.tiering.rows import (
     to_row,
 )
 from tierd.tiering.segments import RemoteSegment
-from tierd.tiering.topic_rows import TopicRows
 
 GAPS = "accepted_gaps"
 _DROPPED = "dropped"
@@ -43,13 +46,20 @@ _SELECT = f"SELECT {COLUMNS} FROM segments "  # noqa: S608 (names of columns, no
 _VIEWS = "SELECT base, next_base, size_bytes, largest_timestamp_ms, append_ms FROM segments "
 _OF = "WHERE topic_id = ? AND partition = ? "
 _READABLE = f"AND state = {int(CopyState.COPY_FINISHED)} "
+_TOPICS = "SELECT topic_id, topic, partitions, config, created_ms, deleted_ms, adopted, dirty FROM topics "
+_INTO_TOPICS = (
+    "INTO topics (topic_id, topic, partitions, config, created_ms, deleted_ms, adopted, dirty)"
+    " VALUES (?, ?, ?, ?, ?, ?, ?"
+)
 
 
-class Catalog(TopicRows):
+class Catalog:
     """Rows of segments, partitions and topics. Also the SegmentSource of the reader."""
 
     def __init__(self, connection: sqlite3.Connection, path: Path) -> None:
-        super().__init__(connection, path)
+        self._db = connection
+        self._path = path
+        self._lock = threading.Lock()
         self.gaps = AcceptedGaps(self.get(GAPS), lambda text: self.put(GAPS, text))
         self.dropped = DroppedOffsets(self.get(_DROPPED))
 
@@ -57,6 +67,31 @@ class Catalog(TopicRows):
     def open(cls, path: Path) -> Self:
         """Open or create. Raises DatabaseDamaged, DiskFull, OSError, StartRefused (see `open_database`)."""
         return cls(open_database(path, (SCHEMA, TRANSFORMS, ADOPTED), "catalog"), path)
+
+    def close(self) -> None:
+        with self._lock:
+            self._db.close()
+
+    @contextmanager
+    def _commit(self) -> Iterator[sqlite3.Connection]:
+        with self._lock, transaction(self._db, self._path) as db:
+            yield db
+
+    def _rows(self, query: str, values: Sequence[Any] = ()) -> list[tuple[Any, ...]]:
+        with self._lock, meanings(self._path):
+            return self._db.execute(query, values).fetchall()
+
+    def get(self, key: str) -> str | None:
+        rows = self._rows("SELECT value FROM meta WHERE key = ?", (key,))
+        return rows[0][0] if rows else None
+
+    def put(self, key: str, value: str) -> None:
+        with self._commit() as db:
+            db.execute("INSERT OR REPLACE INTO meta VALUES (?, ?)", (key, value))
+
+    def facts(self) -> dict[str, str]:
+        """All of them."""
+        return {key: value for key, value in self._rows("SELECT key, value FROM meta")}
 
     def _segments(self, where: str, values: Sequence[Any] = ()) -> list[CatalogSegment]:
         return [from_row(row) for row in self._rows(_SELECT + where, values)]
@@ -364,6 +399,55 @@ class Catalog(TopicRows):
             deleting_bytes=going,
         )
 
+    # --- topics ---------------------------------------------------------------------------------------------------------
+    def set_topic(self, state: TopicState) -> bool:
+        """Keep what the registry says; True when the bucket's topic file has to follow."""
+        old = self.topic(state.topic_id)
+        if old is not None and (old[0] == state or old[0].deleted_ms is not None):
+            return old[1]
+        with self._commit() as db:
+            db.execute(f"INSERT OR REPLACE {_INTO_TOPICS}, 1)", _topic_row(state))
+        return True
+
+    def take_topic(self, state: TopicState) -> None:
+        """A topic file of the bucket: kept when the registry has said nothing yet; a tombstone always counts."""
+        insert = f"INSERT {_INTO_TOPICS}, 0) ON CONFLICT DO "
+        with self._commit() as db:
+            if state.deleted_ms is None:
+                db.execute(insert + "NOTHING", _topic_row(state))
+            else:
+                db.execute(insert + "UPDATE SET deleted_ms = ?, dirty = 0", (*_topic_row(state), state.deleted_ms))
+
+    def adopt_topic(self, state: TopicState) -> None:
+        """The bucket's settings are newer than the registry's: they count, and the file is not behind."""
+        with self._commit() as db:
+            db.execute(f"INSERT OR REPLACE {_INTO_TOPICS}, 0)", _topic_row(state))
+
+    def topic(self, topic_id: Uuid) -> tuple[TopicState, bool] | None:
+        """The topic, and whether its file in the bucket is behind."""
+        rows = self._rows(_TOPICS + "WHERE topic_id = ?", (topic_id.raw,))
+        return (_topic(rows[0]), bool(rows[0][7])) if rows else None
+
+    def topics(self, *, dirty: bool = False) -> list[TopicState]:
+        return [_topic(row) for row in self._rows(_TOPICS + ("WHERE dirty = 1" if dirty else ""))]
+
+    def is_dirty(self, topic_id: Uuid) -> bool:
+        found = self.topic(topic_id)
+        return found is not None and found[1]
+
+    def touch_topic(self, topic_id: Uuid) -> bool:
+        """Its file in the bucket has to be written again; False when nobody here knows the topic."""
+        with self._commit() as db:
+            return db.execute("UPDATE topics SET dirty = 1 WHERE topic_id = ?", (topic_id.raw,)).rowcount > 0
+
+    def topic_written(self, state: TopicState) -> None:
+        """The bucket has this state; a newer one that came meanwhile stays dirty."""
+        with self._commit() as db:
+            db.execute(
+                "UPDATE topics SET dirty = 0 WHERE topic_id = ? AND config = ? AND partitions = ? AND deleted_ms IS ?",
+                (state.topic_id.raw, json.dumps(state.config, sort_keys=True), state.partitions, state.deleted_ms),
+            )
+
 
 def _key(part: PartitionId) -> tuple[bytes, int]:
     return part.topic_id.raw, part.partition
@@ -407,4 +491,22 @@ def _partition(row: tuple[Any, ...]) -> CatalogPartition:
         log_start=row[4],
         delete_delay_ms=row[5],
         head_dirty=bool(row[6]),
+    )
+
+
+def _topic_row(state: TopicState) -> tuple[Any, ...]:
+    config = json.dumps(state.config, sort_keys=True)
+    times = state.created_ms, state.deleted_ms
+    return state.topic_id.raw, state.topic, state.partitions, config, *times, state.adopted
+
+
+def _topic(row: tuple[Any, ...]) -> TopicState:
+    return TopicState(
+        topic_id=Uuid(row[0]),
+        topic=row[1],
+        partitions=row[2],
+        config=json.loads(row[3]),
+        created_ms=row[4],
+        deleted_ms=row[5],
+        adopted=None if row[6] is None else bool(row[6]),
     )

@@ -4,6 +4,7 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING
 
+from tierd.base.backoff import Backoff
 from tierd.base.clock import SystemClock
 from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.remote.facts import facts_of, warnings
@@ -22,16 +23,16 @@ _MAX_BACKOFF_FACTOR = 300
 
 async def look_at_bucket(state: TierState) -> None:
     """Complete the capability probe and report its results. Retries with backoff until the tierer stops."""
-    prober, backoff_ms = await state.blocking(lambda: _prober_of(state.bucket)), state.options.retry_ms
+    prober = await state.blocking(lambda: _prober_of(state.bucket))
+    delays_s = Backoff(state.options.retry_ms, _MAX_BACKOFF_FACTOR * state.options.retry_ms).delays_s()
     is_complete = await _complete_probe(state, prober)
     await look_at_settings(state)
     while not is_complete:
-        for _ in range(max(1, round(backoff_ms / 1000 / _STOP_POLL_S))):
+        for _ in range(max(1, round(next(delays_s) / _STOP_POLL_S))):
             if state.stopping or not state.held:
                 return
             await asyncio.sleep(_STOP_POLL_S)
         is_complete = await _complete_probe(state, prober)
-        backoff_ms = min(2 * backoff_ms, _MAX_BACKOFF_FACTOR * state.options.retry_ms)
 
 
 async def probe_bucket(state: TierState) -> bool:

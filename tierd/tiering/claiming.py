@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
+from tierd.base.backoff import Backoff
 from tierd.base.errors import DiskFull, RemoteUnavailable, StartRefused, TierdError
 from tierd.remote import owner
 from tierd.remote.errors import (
@@ -225,11 +226,8 @@ class Claiming:
             await asyncio.sleep(next(backoff))
 
     def _backoff(self) -> Iterator[float]:
-        """Endless delays in seconds."""
-        pause_ms = self._retry_ms
-        while True:
-            yield pause_ms / 1000 * random.uniform(0.5, 1)  # noqa: S311 (jitter)
-            pause_ms = min(2 * pause_ms, 30 * self._retry_ms)
+        for delay_s in Backoff(self._retry_ms, 30 * self._retry_ms).delays_s():
+            yield delay_s * random.uniform(0.5, 1)  # noqa: S311 (jitter)
 
     def _failed(self, error: TierdError, previous_epoch: int | None = None) -> None:
         log.warning("cannot claim the bucket yet", extra={"detail": str(error)})

@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 
+from tierd.base.backoff import Backoff
 from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId
 from tierd.remote.errors import ClaimLost
@@ -361,10 +362,8 @@ class Copying:
         """Again after a pause: doubled each time; the longest at once when another try is unlikely to help."""
         attempt.failures += 1
         attempt.error, attempt.failed, attempt.failed_ms = error, segment.base, self._state.clock.monotonic_ms()
-        limit_ms = self._state.options.remote.retry_max_ms
-        pause_ms = min(limit_ms, self._state.options.retry_ms * 2 ** min(attempt.failures - 1, 20))
-        if not isinstance(error, RemoteUnavailable):
-            pause_ms = limit_ms
+        backoff = Backoff(self._state.options.retry_ms, self._state.options.remote.retry_max_ms)
+        pause_ms = backoff.delay_ms(attempt.failures) if isinstance(error, RemoteUnavailable) else backoff.max_ms
         pause_s = pause_ms / 1000 * random.uniform(0.5, 1)  # noqa: S311 (jitter)
         facts = {"base": segment.base, "failures": attempt.failures, "pause_s": pause_s}
         log.warning("copy failed: %s", error, extra={"partition": self._state.views.name_of(part), **facts})

@@ -10,6 +10,7 @@ import pytest
 
 from kit.clock import FakeClock
 from kit.logs import SMALL, TP, Place, fill
+from tierd.base.backoff import Backoff
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.exits import Exit, exit_of
 from tierd.base.ids import PartitionId, TopicPartition, Uuid

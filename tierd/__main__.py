@@ -1,4 +1,4 @@
-"""`tierd` and `python -m tierd`."""
+"""Entry point of `tierd` and `python -m tierd`."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""A verb that works on a state directory while nobody else does."""
+"""Exclusive access to a state directory, for commands that must not run at the same time as a daemon."""
 
 import fcntl
 import os
@@ -11,14 +11,14 @@ from tierd.config.state_files import TIERER_LOCK
 
 
 @contextmanager
-def alone_in(state_dir: Path, otherwise: str) -> Iterator[None]:
-    """Raises StartRefused, which says *otherwise*, while somebody else has it; a daemon that starts meanwhile waits."""
+def alone_in(state_dir: Path, message: str) -> Iterator[None]:
+    """Hold the tierer's lock, or raise StartRefused with *message*. A daemon that starts meanwhile waits for it."""
     fd = os.open(state_dir / TIERER_LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         try:
             fcntl.lockf(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
-            raise StartRefused(f"{state_dir}: {otherwise}") from error
+            raise StartRefused(f"{state_dir}: {message}") from error
         yield
     finally:
         os.close(fd)

@@ -1,26 +1,22 @@
-"""`tierd archive`: a bucket served as it is, read-only, to Kafka clients; no log is kept here."""
+"""`tierd archive`: serves a bucket read-only to Kafka clients, without local logs."""
 
 from pathlib import Path
 
 import click
 
+from tierd.cli.places import PLACE, advertise_option, config_option, listen_option, remote_option, set_option
 from tierd.cli.serve import run
 from tierd.config.load import Options, load
-from tierd.config.model import ARCHIVE, Settings
+from tierd.config.model import ARCHIVE
 
 
-@click.command("archive")
-@click.option("-c", "--config", metavar="FILE", type=click.Path(path_type=Path), help="tierd.toml.")
-@click.option("--remote", metavar="URL", help="The bucket: s3://BUCKET/PREFIX/ or file:DIR.")
-@click.option(
-    "--state",
-    metavar="DIR",
-    type=click.Path(path_type=Path),
-    help="State directory: offsets of groups, what was read, the control socket.",
-)
-@click.option("--listen", metavar="HOST:PORT", help="Where Kafka clients connect; port 0 takes a free one.")
-@click.option("--advertise", metavar="HOST:PORT", help="What clients are told to connect to, when that differs.")
-@click.option("--set", "sets", metavar="KEY=VALUE", multiple=True, help="Any setting; may be repeated.")
+@click.command("archive", epilog="Example: tierd archive --remote s3://my-bucket/logs/ --state state")
+@config_option
+@remote_option
+@click.option("--state", metavar="DIR", type=PLACE, help="State directory, for group offsets and the read cache.")
+@listen_option
+@advertise_option
+@set_option
 def archive(
     config: Path | None,
     remote: str | None,
@@ -29,16 +25,12 @@ def archive(
     advertise: str | None,
     sets: tuple[str, ...],
 ) -> int:
-    """Serve a bucket that tierd or Kafka with Aiven's plugin has written, until SIGTERM.
+    """Serve a bucket read-only until SIGTERM. It may have been written by tierd or by Kafka with Aiven's plugin.
 
-    Nothing is ever written to the bucket, and nobody's claim on it is touched: its owner may go on writing.
-    Prints `tierd ready on HOST:PORT` on stdout when it answers clients.
+    The bucket is neither modified nor claimed, so its owner can keep writing to it. Prints `tierd ready on HOST:PORT`
+    to stdout when clients can connect.
     """
-    given = Options(
+    options = Options(
         config=config, state=state, listen=listen, advertise=advertise, remote=remote, mode=ARCHIVE, sets=sets
     )
-
-    def read() -> Settings:
-        return load(given, need_data=True)
-
-    return run(read(), read)
+    return run(load(options, need_data=True), options)

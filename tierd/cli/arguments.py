@@ -1,4 +1,4 @@
-"""What arguments of verbs mean: shares, sizes, times, partitions, offsets. A wrong one gets one helpful line."""
+"""Click parameter types: partitions, offset ranges, percentages, sizes, durations and months."""
 
 import re
 from typing import Any
@@ -13,7 +13,7 @@ _MONTH = re.compile(r"[0-9]{4}-(0[1-9]|1[0-2])")
 
 
 class Partition(click.ParamType[tuple[str, int]]):
-    """`orders-0`."""
+    """A topic and partition number, such as `orders-0`."""
 
     name = "partition"
 
@@ -25,7 +25,7 @@ class Partition(click.ParamType[tuple[str, int]]):
 
 
 class Offsets(click.ParamType[tuple[int, int]]):
-    """`100-199`: both are included, as verdicts and status show them; given on half-open."""
+    """An inclusive offset range, such as `100-199`, as reports print it. It is converted to a half-open range."""
 
     name = "offsets"
 
@@ -37,7 +37,7 @@ class Offsets(click.ParamType[tuple[int, int]]):
 
 
 class Percent(click.ParamType[float]):
-    """`12.5%` or `12.5`."""
+    """A percentage, such as `12.5%` or `12.5`."""
 
     name = "percent"
 
@@ -47,30 +47,30 @@ class Percent(click.ParamType[float]):
         except ValueError:
             percent = 0.0
         if not 0.01 <= percent <= 100:
-            self.fail(f"{value!r} is not a share from 0.01% to 100%", param, ctx)
+            self.fail(f"{value!r} is not a percentage from 0.01% to 100%", param, ctx)
         return percent
 
 
 class Bytes(click.ParamType[int]):
-    """`10GiB` or a number of bytes, *least* or more."""
+    """A size of at least *minimum* bytes, such as `10GiB` or `1024`."""
 
     name = "bytes"
 
-    def __init__(self, least: int = 0) -> None:
-        self._least = least
+    def __init__(self, minimum: int = 0) -> None:
+        self._minimum = minimum
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
         try:
             size = parse_bytes(str(value))
         except ValueError as error:
             self.fail(str(error), param, ctx)
-        if size < self._least:
-            self.fail(f"{value} is less than {self._least}", param, ctx)
+        if size < self._minimum:
+            self.fail(f"{value} is less than {self._minimum}", param, ctx)
         return size
 
 
 class Duration(click.ParamType[int]):
-    """`7d` or a number of milliseconds."""
+    """A duration, such as `7d`, or a number of milliseconds."""
 
     name = "duration"
 
@@ -78,16 +78,16 @@ class Duration(click.ParamType[int]):
         if isinstance(value, int):
             return value
         try:
-            found = parse_ms(value)
+            duration_ms = parse_ms(value)
         except ValueError as error:
             self.fail(str(error), param, ctx)
-        if found < 0:
-            self.fail(f"{value} is in the past", param, ctx)
-        return found
+        if duration_ms < 0:
+            self.fail(f"{value} is negative", param, ctx)
+        return duration_ms
 
 
 class Month(click.ParamType[str]):
-    """`2026-12`."""
+    """A calendar month, such as `2026-12`."""
 
     name = "month"
 

@@ -11,7 +11,7 @@ from tierd.base.clock import SystemClock
 from tierd.base.errors import StartRefused
 from tierd.base.exits import Exit
 from tierd.broker.registry import Registry
-from tierd.cli.places import dry_run_option, json_option, place_options
+from tierd.cli.places import dry_run_option, json_option, place_options, set_option
 from tierd.cli.screen import print_json
 from tierd.config.load import Options, load
 from tierd.config.model import OWN, Settings
@@ -33,11 +33,11 @@ _ORIGINS = {
 }
 
 
-@click.command("assign-ids")
+@click.command("assign-ids", epilog="Example: tierd assign-ids --data data --dry-run")
 @place_options
-@click.option("--remote", metavar="URL", help="The bucket; by default the one that the state directory uses.")
-@click.option("--topic", "topics", metavar="PATTERN", multiple=True, help="Only matching topics; may be repeated.")
-@click.option("--set", "sets", metavar="KEY=VALUE", multiple=True, help="Any setting; may be repeated.")
+@click.option("--remote", metavar="URL", help="Bucket URL. Default: the one stored in the state directory.")
+@click.option("--topic", "topics", metavar="PATTERN", multiple=True, help="Select matching topics; may be repeated.")
+@set_option
 @dry_run_option
 @json_option
 def assign_ids(
@@ -55,7 +55,7 @@ def assign_ids(
     Stop tierd and Kafka first. With a bucket, a topic that continues an imported or watched one gets the same id, even
     if Kafka has given it another one since. The command can be repeated after an interruption.
 
-    Exit code 1 if a topic cannot be given an id; the other topics get theirs.
+    Exits with 1 if a topic cannot be given an id; the other topics get theirs.
     """
     settings = load(Options(config=config, data=data, state=state, remote=remote, sets=sets), need_data=True)
     if settings.mode != OWN:
@@ -84,11 +84,11 @@ def assign_ids(
         ):
             results.append(result)
             if not as_json:
-                _show(result)
+                _print_assignment(result)
     failed = sum(result.error is not None for result in results)
     if as_json:
-        found = [asdict(result) | {"topic_id": result.topic_id and str(result.topic_id)} for result in results]
-        print_json({"url": url, "dry_run": dry_run, "topics": found})
+        documents = [asdict(result) | {"topic_id": result.topic_id and str(result.topic_id)} for result in results]
+        print_json({"url": url, "dry_run": dry_run, "topics": documents})
     else:
         click.echo(f"{len(results) - failed} topics {'would be given' if dry_run else 'were given'} an id")
     return Exit.FAILED if failed else Exit.DONE
@@ -103,7 +103,7 @@ def _check_bucket(settings: Settings) -> None:
                 raise StartRefused(f"{settings.state_dir} uses {stored}, not {settings.remote.url}: omit --remote")
 
 
-def _show(result: Assignment) -> None:
+def _print_assignment(result: Assignment) -> None:
     for label, text in (("error", result.error), ("warning", result.warning)):
         if text is not None:
             click.echo(f"{label}: {result.topic}: {printable(text)}", err=True)

@@ -1,8 +1,9 @@
-"""Asks a running daemon through `<state>/control.sock` (the server is web/control.py)."""
+"""Client of the daemon's control socket, `<state>/control.sock`. The protocol is in `tierd.web.control_socket`."""
 
 import json
 import socket
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -13,21 +14,21 @@ from tierd.ipc.address import address_of
 
 
 class NotRunning(TierdError):
-    """No daemon answers at the socket."""
+    """No daemon listens on the control socket."""
 
     def __init__(self, path: Path) -> None:
-        super().__init__(f"no tierd runs there (nobody answers at {path}); start it with `tierd serve`")
+        super().__init__(f"tierd is not running (cannot connect to {path}); start it with `tierd serve`")
 
 
 class NoPlace(NotRunning, Usage):
-    """Nor can one: the place that was named is none, which is a misspelt one as a rule."""
+    """The state directory does not exist, which usually means that its path was mistyped."""
 
     def __init__(self, path: Path) -> None:
-        Usage.__init__(self, f"no tierd runs there: {path.parent} is no state directory: say --data, --state or -c")
+        Usage.__init__(self, f"tierd is not running: no state directory at {path.parent}; check --data, --state or -c")
 
 
 class Refused(TierdError):
-    """The daemon answered with an error; `exit` is the code that it names."""
+    """The daemon returned an error. `exit` is the exit code that it reported."""
 
     def __init__(self, text: str, code: int) -> None:
         super().__init__(text)
@@ -41,24 +42,24 @@ class Reply:
 
 
 def ask(
-    path: Path, do: str, /, *, on_progress: Callable[[Mapping[str, Any]], None] = lambda _facts: None, **facts: object
+    path: Path, command: str, /, *, on_progress: Callable[[Mapping[str, Any]], None] = lambda _: None, **fields: object
 ) -> Reply:
-    """Send one request and wait for its result, however long it takes. Raises NotRunning, NoPlace or Refused."""
+    """Send one request and wait for its result without a timeout. Raise NotRunning or RequestFailed."""
     with _connect(path) as connection, connection.makefile("rwb") as stream:
         try:
-            stream.write(json.dumps({"do": do, **facts}).encode() + b"\n")
+            stream.write(json.dumps({"do": command, **fields}).encode() + b"\n")
             stream.flush()
             for line in stream:
-                answer = json.loads(line)
-                if "progress" in answer:
-                    on_progress(answer["progress"])
-                elif "error" in answer:
-                    raise Refused(answer["error"], answer["exit"])
+                response = json.loads(line)
+                if "progress" in response:
+                    on_progress(response["progress"])
+                elif "error" in response:
+                    raise Refused(response["error"], response["exit"])
                 else:
-                    return Reply(answer["result"], answer["exit"])
+                    return Reply(response["result"], response["exit"])
         except ConnectionError:
-            pass  # the same as an end without an answer
-    raise Refused("tierd ended before it answered", Exit.FAILED)
+            pass  # handled like a connection that closes without a response
+    raise Refused("tierd exited before it responded", Exit.FAILED)
 
 
 def _connect(path: Path) -> socket.socket:
@@ -69,6 +70,12 @@ def _connect(path: Path) -> socket.socket:
     except (FileNotFoundError, NotADirectoryError, ConnectionRefusedError):
         connection.close()
         raise (NotRunning if path.parent.is_dir() else NoPlace)(path) from None
+    except PermissionError as error:
+        connection.close()
+        user = "the user that runs tierd"
+        with suppress(OSError, KeyError):
+            user = f"user {path.parent.owner()}"
+        raise PermissionError(f"cannot connect to {path}: {error.strerror}; run this command as {user}") from error
     except OSError:
         connection.close()
         raise

@@ -1,4 +1,4 @@
-"""`tierd config check|show|reload`: what is wrong with the settings, what is in force, and to have them read again."""
+"""`tierd config check|show|reload`: validates, prints and reloads the settings."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -10,7 +10,7 @@ from tierd.base.errors import StartRefused, Usage
 from tierd.broker.sasl.mechanisms import tokens_of
 from tierd.broker.tls.contexts import TlsSide
 from tierd.cli.client import ask
-from tierd.cli.places import json_option, place_options, settings_at
+from tierd.cli.places import json_option, place_options, set_option, settings_at
 from tierd.cli.screen import print_json
 from tierd.config.explain import cautions
 from tierd.config.listeners import Endpoint
@@ -23,66 +23,67 @@ from tierd.config.topic_rules import BY_NAME
 from tierd.config.values import shown, value_of
 from tierd.remote.keyring import load_ring
 
-_SETS = click.option("--set", "sets", metavar="KEY=VALUE", multiple=True, help="Any setting; may be repeated.")
 
-
-@click.group("config")
+@click.group("config", epilog="Example: tierd config check -c tierd.toml")
 def config() -> None:
-    """Check or show the settings, or have a running daemon read them again."""
+    """Check, show or reload the settings."""
 
 
-@config.command("check")
+@config.command("check", epilog="Example: tierd config check -c tierd.toml")
 @place_options
-@_SETS
+@set_option
 @json_option
 def check(config: Path | None, data: tuple[Path, ...], state: Path | None, sets: tuple[str, ...], as_json: bool) -> int:
-    """Say all that is wrong with the settings, each with its path, value and allowed range. Exit code 2 then.
+    """Report every invalid setting with its value and the allowed range.
 
-    What is allowed and hardly ever meant is said, too; that changes no exit code.
+    Settings that are valid but probably unintended are reported as cautions and do not affect the exit code. Exits with
+    2 if a setting is invalid.
     """
     try:
         settings = load(Options(config=config, data=data, state=state, sets=sets), need_data=True)
-        files = list(_bad_files(settings))
-        if files:
-            raise SettingsError(files)
+        problems = list(_file_problems(settings))
+        if problems:
+            raise SettingsError(problems)
     except SettingsError as error:
         if as_json:
-            rows = [{"path": one.path, "value": one.given, "reason": one.reason} for one in error.problems]
+            rows = [
+                {"path": problem.path, "value": problem.given, "reason": problem.reason} for problem in error.problems
+            ]
             print_json({"problems": rows, "cautions": []})
             return 2
         raise
-    strange = cautions(settings)
+    warnings = cautions(settings)
     if as_json:
-        print_json({"problems": [], "cautions": strange})
+        print_json({"problems": [], "cautions": warnings})
         return 0
-    for line in strange:
+    for line in warnings:
         click.echo(f"caution: {line}", err=True)
-    click.echo("the settings are right")
+    click.echo("the settings are valid")
     return 0
 
 
-def _bad_files(settings: Settings) -> Iterator[Problem]:
-    """What cannot be used of the files that settings name: of listeners, and keys."""
+def _file_problems(settings: Settings) -> Iterator[Problem]:
+    """Yield a problem for each TLS, token or encryption key file that cannot be used."""
     for name, endpoint in settings.endpoints.items():
-        place = f"listeners.{name}" if name in settings.listeners else "listener"
+        path = f"listeners.{name}" if name in settings.listeners else "listener"
         try:
             if endpoint.speaks_tls:
                 TlsSide(endpoint.tls)
             if endpoint.asks_sasl:
                 tokens_of(endpoint.sasl)
         except StartRefused as error:
-            yield Problem(place, None, str(error))
+            yield Problem(path, None, str(error))
     try:
         load_ring(settings.remote.encryption.key_files)
     except StartRefused as error:
         yield Problem("remote.encryption.key.files", None, str(error))
 
 
-@config.command("show")
+@config.command("show", epilog="Example: tierd config show -c tierd.toml --effective")
 @place_options
-@_SETS
-@click.option("--effective", is_flag=True, help="Also what is not set, with its built-in value.")
-@click.option("--topic", metavar="NAME", help="The topic's settings as the file and --set make them.")
+@set_option
+@click.option("--effective", is_flag=True, help="Include settings that have their default value.")
+@click.option("--topic", metavar="NAME", help="Show the settings of this topic, from the file and --set.")
 @json_option
 def show(
     config: Path | None,
@@ -93,9 +94,9 @@ def show(
     topic: str | None,
     as_json: bool,
 ) -> int:
-    """Show the settings: those that were set, or with --effective all. Secrets are never shown.
+    """Print the configured settings, or all settings with --effective.
 
-    What clients set when they created a topic is not in it.
+    Secrets are never printed. Topic settings made by Kafka clients are not included.
     """
     settings = load(Options(config=config, data=data, state=state, sets=sets))
     rows = [*_daemon_rows(settings, effective), *_topic_rows(settings, topic or "", effective)]
@@ -110,13 +111,13 @@ def show(
     return 0
 
 
-@config.command("reload")
+@config.command("reload", epilog="Example: tierd config reload -c tierd.toml")
 @place_options
 @json_option
 def reload(config: Path | None, data: tuple[Path, ...], state: Path | None, as_json: bool) -> int:
-    """Have the running daemon read its file again, as SIGHUP does, and say what has changed.
+    """Make the running daemon reload its configuration file, as SIGHUP does, and print what changed.
 
-    What cannot change without a restart is named. With one mistake in the file all stays as it was. Exit code 2 then.
+    Changes that need a restart are listed. Exits with 2 if the file is invalid; no setting is changed in that case.
     """
     try:
         socket = settings_at(config, data, state).control_socket
@@ -130,52 +131,52 @@ def reload(config: Path | None, data: tuple[Path, ...], state: Path | None, as_j
         change = Change(**row)
         click.echo(f"{'changed' if change.live else 'needs a restart'}: {change}")
     if not reply.result:
-        click.echo("the settings are what they were")
+        click.echo("no settings changed")
     return reply.exit
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
+class _SettingRow:
     path: str
     shown: str
-    """For people."""
+    """The value as text."""
     value: int | float | bool | str | None
-    """For programs: numbers are bytes or milliseconds; null is not set, and no limit where Kafka has no -1 for it."""
+    """The value for --json, in bytes or milliseconds. None means not set, or unlimited if Kafka has no -1 for that."""
     note: str
 
 
-def _daemon_rows(settings: Settings, effective: bool) -> Iterator[Row]:
-    for where in daemon_settings():
-        yield from _daemon_row(where, settings, where.setting.path, effective)
+def _daemon_rows(settings: Settings, effective: bool) -> Iterator[_SettingRow]:
+    for location in daemon_settings():
+        yield from _daemon_row(location, settings, location.setting.path, effective)
     for name, endpoint in settings.listeners.items():
-        for where in daemon_settings(Endpoint):
-            path = f"listeners.{name}.{where.setting.path.removeprefix('listener.')}"
-            yield from _daemon_row(where, endpoint, path, effective)
+        for location in daemon_settings(Endpoint):
+            path = f"listeners.{name}.{location.setting.path.removeprefix('listener.')}"
+            yield from _daemon_row(location, endpoint, path, effective)
 
 
-def _daemon_row(where: Where, section: Section, path: str, effective: bool) -> Iterator[Row]:
-    value = value_of(where, section)
-    is_default = not where.required and value == where.default
+def _daemon_row(location: Where, section: Section, path: str, effective: bool) -> Iterator[_SettingRow]:
+    value = value_of(location, section)
+    is_default = not location.required and value == location.default
     if effective or not is_default:
-        text = shown(where, value)
+        text = shown(location, value)
         plain = value if isinstance(value, int | float) else None if value is None else text
-        yield Row(path, text, plain, "built in" if is_default else "")
+        yield _SettingRow(path, text, plain, "built in" if is_default else "")
 
 
-def _topic_rows(settings: Settings, topic: str, effective: bool) -> Iterator[Row]:
-    above = f'topics."{topic}"' if topic else "defaults"
-    for one in settings.topic_defaults.in_force(topic):
-        if effective or one.source != "built in":
-            yield _topic_row(f"{above}.{one.name}", one.name, one.text, one.source.value)
+def _topic_rows(settings: Settings, topic: str, effective: bool) -> Iterator[_SettingRow]:
+    table = f'topics."{topic}"' if topic else "defaults"
+    for setting in settings.topic_defaults.in_force(topic):
+        if effective or setting.source != "built in":
+            yield _topic_row(f"{table}.{setting.name}", setting.name, setting.text, setting.source.value)
 
 
-def _file_rows(settings: Settings, topic: str) -> Iterator[Row]:
+def _file_rows(settings: Settings, topic: str) -> Iterator[_SettingRow]:
     for name, text in settings.topics[topic].items():
         yield _topic_row(f'topics."{topic}".{name}', name, text, "file [topics]")
 
 
-def _topic_row(path: str, name: str, text: str, note: str) -> Row:
+def _topic_row(path: str, name: str, text: str, note: str) -> _SettingRow:
     kind = BY_NAME[name].kind
     value = kind.read_kafka(text)
     plain = -1 if value is None and text == "-1" else value
-    return Row(path, kind.show(value), kind.text(value) if isinstance(plain, frozenset) else plain, note)
+    return _SettingRow(path, kind.show(value), kind.text(value) if isinstance(plain, frozenset) else plain, note)

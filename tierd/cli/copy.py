@@ -1,4 +1,4 @@
-"""`tierd copy`: asks a running daemon to copy to the bucket now."""
+"""`tierd copy`: makes a running daemon upload closed segments now."""
 
 import math
 from pathlib import Path
@@ -11,11 +11,13 @@ from tierd.cli.screen import verb_progress
 from tierd.cli.verbs import report
 
 
-@click.command("copy")
+@click.command("copy", epilog="Example: tierd copy --data data --roll --wait")
 @place_options
-@click.option("--wait", is_flag=True, help="Until it is done or only pinned segments are left.")
-@click.option("--timeout", "timeout_s", metavar="S", type=click.FloatRange(min=0), help="With --wait: no longer.")
-@click.option("--roll", is_flag=True, help="Close active segments first, so that they are copied too.")
+@click.option("--wait", is_flag=True, help="Wait until every segment that can be copied is in the bucket.")
+@click.option(
+    "--timeout", "timeout_s", metavar="S", type=click.FloatRange(min=0), help="With --wait: timeout in seconds."
+)
+@click.option("--roll", is_flag=True, help="Roll active segments first, so that they are copied too.")
 @dry_run_option
 @json_option
 def copy(
@@ -28,16 +30,17 @@ def copy(
     dry_run: bool,
     as_json: bool,
 ) -> int:
-    """Copy to the bucket all that may be copied now.
+    """Copy all eligible closed segments to the bucket now.
 
-    Without --wait it is queued, and the verb ends. Exit code 3 when something stays that may not be copied yet;
-    it is named, with the reason. With --wait, the exit code is 0 only if all closed segments and all metadata are in
-    the bucket; failed deletes do not affect it. With --dry-run nothing is rolled or copied: it says what would be.
+    Without --wait, the uploads are queued and the command returns. With --wait, the exit code is 0 only if all closed
+    segments and all metadata are in the bucket; failed deletes do not affect it. --dry-run neither rolls nor copies.
+
+    Exits with 3 if some segments cannot be copied yet; they are listed with the reason.
     """
     if timeout_s is not None and not wait:
-        raise click.UsageError("--timeout goes with --wait")
+        raise click.UsageError("--timeout requires --wait")
     if timeout_s is not None and not math.isfinite(timeout_s):
-        raise click.UsageError("--timeout takes a number of seconds")
+        raise click.UsageError("--timeout must be a finite number of seconds")
     socket = settings_at(config, data, state).control_socket
     timeout_ms = None if timeout_s is None else int(timeout_s * 1000)
     with verb_progress("copy") as show:

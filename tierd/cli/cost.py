@@ -1,7 +1,8 @@
-"""`tierd cost`: requests and bytes by topic and operation, in money by the price table of the settings."""
+"""`tierd cost`: bucket usage by topic and operation, priced with the `prices.*` settings."""
 
 import time
 from collections.abc import Iterator, Mapping
+from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -19,80 +20,78 @@ from tierd.storage.database import DatabaseDamaged
 if TYPE_CHECKING:
     from tierd.tiering.usage import UsageRow
 
-_COLUMNS = ("topic", "requests", "sent", "read", "for requests", "for reading", "stored", "a month")
-_ARCHIVE = "(none)"
+_COLUMNS = ("topic", "requests", "sent", "read", "request cost", "egress cost", "stored", "storage/month")
+_NO_TOPIC = "(none)"
 
 
-@click.command("cost")
+@click.command("cost", epilog="Example: tierd cost --data data --month 2026-11")
 @place_options
-@click.option("--month", metavar="YYYY-MM", type=Month(), help="Another month than this one (UTC).")
+@click.option("--month", metavar="YYYY-MM", type=Month(), help="Month to report, in UTC. Default: the current month.")
 @json_option
 def cost(config: Path | None, data: tuple[Path, ...], state: Path | None, month: str | None, as_json: bool) -> int:
-    """Show what was asked of the bucket in a month, by topic and operation, and what it comes to by the prices in the
-    settings (prices.*); and what it costs to keep what is there for a month.
+    """Show a month's bucket requests and traffic by topic and operation, their cost, and the monthly storage cost.
 
-    Works whether tierd runs or not. Requests that verify and restore make are not in it: they say themselves.
+    Prices come from the prices.* settings. The daemon does not have to be running. Requests made by verify and restore
+    are not included; those commands report their own.
     """
     settings = settings_at(config, data, state)
     try:
         document = ask(settings.control_socket, "cost", month=month).result
     except NotRunning:
         if not settings.state_dir.exists():
-            raise  # a misspelt place is not one that costs nothing
-        document = _offline(settings, month)
+            raise  # a mistyped path must not be reported as free of cost
+        document = _offline_document(settings, month)
     if as_json:
         print_json(document)
     else:
-        for line in _lines(document):
+        for line in _format_table(document):
             click.echo(line)
     return 0
 
 
-def _offline(settings: Settings, month: str | None) -> dict[str, Any]:
+def _offline_document(settings: Settings, month: str | None) -> dict[str, Any]:
     from tierd.tiering.catalog import Catalog
     from tierd.tiering.costs import cost_document
     from tierd.tiering.usage import StoredRow, month_of
 
     wanted = month or month_of(time.time_ns() // 1_000_000)
     stored = []
-    rows = _used(settings.state_dir / USAGE, wanted)
+    rows = _read_usage(settings.state_dir / USAGE, wanted)
     if (settings.state_dir / CATALOG).exists() and not settings.is_archive:
-        catalog = Catalog.open(settings.state_dir / CATALOG)
-        stored = [StoredRow(*row) for row in catalog.stored()]
-        catalog.close()
-    storage_class = settings.remote.s3.storage_class.log  # nearly all bytes are these
+        with closing(Catalog.open(settings.state_dir / CATALOG)) as catalog:
+            stored = [StoredRow(*row) for row in catalog.stored()]
+    storage_class = settings.remote.s3.storage_class.log  # `.log` objects hold nearly all bytes
     return cost_document(settings.prices, rows, stored, month=wanted, storage_class=storage_class)
 
 
-def _used(path: Path, month: str) -> "list[UsageRow]":
+def _read_usage(path: Path, month: str) -> "list[UsageRow]":
     from tierd.tiering.usage import UsageBook
 
     if not path.exists():
         return []
     try:
-        book = UsageBook.open(path)
-        try:
-            return book.rows(month)
-        finally:
-            book.close()
+        with closing(UsageBook.open(path)) as usage:
+            return usage.rows(month)
     except DatabaseDamaged as error:
-        raise TierdError(f"{error}; start tierd again, which sets it aside and counts anew, or move it away") from error
+        raise TierdError(
+            f"{error}; restart tierd, which quarantines the file and counts from zero, or move the file away"
+        ) from error
 
 
-def _lines(document: Mapping[str, Any]) -> Iterator[str]:
+def _format_table(document: Mapping[str, Any]) -> Iterator[str]:
     rows: list[tuple[str, ...]] = [_COLUMNS]
     for topic in document["topics"]:
-        rows.append(_cells(topic["topic"] or _ARCHIVE, topic))
-        rows += [_operation(one) for one in topic["operations"]]
-    rows.append(_cells("total", document["total"]))
+        rows.append(_topic_cells(topic["topic"] or _NO_TOPIC, topic))
+        rows += [_operation_cells(operation) for operation in topic["operations"]]
+    rows.append(_topic_cells("total", document["total"]))
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    yield f"{document['month']} (UTC), money in {document['currency']}, storage class {document['storage_class']}"
+    yield f"{document['month']} (UTC), costs in {document['currency']}, storage class {document['storage_class']}"
     for row in rows:
         cells = zip(row, widths, strict=True)
-        yield "  ".join(f"{text:{'>' if at else '<'}{width}}" for at, (text, width) in enumerate(cells)).rstrip()
+        yield "  ".join(f"{text:{'>' if index else '<'}{width}}" for index, (text, width) in enumerate(cells)).rstrip()
 
 
-def _cells(name: str, topic: Mapping[str, Any]) -> tuple[str, ...]:
+def _topic_cells(name: str, topic: Mapping[str, Any]) -> tuple[str, ...]:
     return (
         name,
         f"{topic['requests']:,}",
@@ -105,6 +104,15 @@ def _cells(name: str, topic: Mapping[str, Any]) -> tuple[str, ...]:
     )
 
 
-def _operation(one: Mapping[str, Any]) -> tuple[str, ...]:
-    sent, received = (size(one[name]) if one[name] else "" for name in ("sent_bytes", "received_bytes"))
-    return (f"  {one['operation']}", f"{one['requests']:,}", sent, received, money(one["cost"]), "", "", "")
+def _operation_cells(operation: Mapping[str, Any]) -> tuple[str, ...]:
+    sent, received = (size(operation[name]) if operation[name] else "" for name in ("sent_bytes", "received_bytes"))
+    return (
+        f"  {operation['operation']}",
+        f"{operation['requests']:,}",
+        sent,
+        received,
+        money(operation["cost"]),
+        "",
+        "",
+        "",
+    )

@@ -1,4 +1,4 @@
-"""A `tierd serve` of its own, started and ended with the verb that needs it."""
+"""Runs `tierd serve` as a child process of the demo."""
 
 import signal
 import subprocess
@@ -13,15 +13,15 @@ from tierd.base.errors import TierdError
 from tierd.config.state_files import CONTROL_SOCKET
 
 READY = "tierd ready on "
-STOP_S = 30
+STOP_TIMEOUT_S = 30
 
 
 class DidNotStart(TierdError):
-    """The daemon ended before it was ready; the text holds its last words."""
+    """The daemon exited before it was ready. The message includes the end of its log."""
 
 
 class DaemonProcess:
-    """A context: ready on entering, stopped cleanly on leaving."""
+    """Context manager that starts the daemon, waits until it is ready, and shuts it down cleanly on exit."""
 
     def __init__(self, data: Path, *, remote: str, log: Path, sets: Mapping[str, str]) -> None:
         self.address = ""
@@ -34,7 +34,7 @@ class DaemonProcess:
 
     def __enter__(self) -> Self:
         with self._log.open("w") as log:
-            self._process = subprocess.Popen(self._command, stdout=subprocess.PIPE, stderr=log, text=True)  # noqa: S603 (ourselves)
+            self._process = subprocess.Popen(self._command, stdout=subprocess.PIPE, stderr=log, text=True)  # noqa: S603 (runs tierd)
         assert self._process.stdout is not None
         for line in self._process.stdout:
             if line.startswith(READY):
@@ -42,8 +42,8 @@ class DaemonProcess:
                 return self
         self._stop()
         with self._log.open() as log:
-            last_words = "".join(deque(log, 5))
-        raise DidNotStart(f"tierd did not start:\n{last_words}".rstrip())
+            log_tail = "".join(deque(log, 5))
+        raise DidNotStart(f"tierd did not start:\n{log_tail}".rstrip())
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -55,7 +55,7 @@ class DaemonProcess:
             return
         self._process.send_signal(signal.SIGTERM)
         try:
-            self._process.wait(STOP_S)
+            self._process.wait(STOP_TIMEOUT_S)
         except subprocess.TimeoutExpired:
             self._process.kill()
             self._process.wait()

@@ -1,4 +1,4 @@
-"""`tierd demo`: a whole tierd with a directory as the bucket, fed, tiered, read back and checked before your eyes."""
+"""`tierd demo`: runs a daemon with a directory as its bucket, produces records, tiers them and reads them back."""
 
 import shutil
 import tempfile
@@ -17,23 +17,23 @@ from rich.table import Table
 from tierd.base.errors import TierdError
 from tierd.cli.client import ask
 from tierd.cli.daemon_process import DaemonProcess
-from tierd.cli.places import json_option
+from tierd.cli.places import PLACE, json_option
 from tierd.cli.screen import byte_bars, print_json, size, stderr
 from tierd.config.topic import MIB
 from tierd.config.units import show_bytes
 
 TOPIC = "demo"
-LEAVE_TIMEOUT_S = 120
-_LOOK_S = 0.3
+_TIMEOUT_S = 120
+_POLL_S = 0.3
 
 
 class DemoFailed(TierdError):
-    """The demo cannot run, or saw something that must not be."""
+    """The segments were not uploaded and evicted in time."""
 
 
 @dataclass(frozen=True, slots=True)
-class _Plan:
-    """How much data, cut so small that every partition has segments to spare."""
+class _Workload:
+    """The amount of data, with a segment size small enough that every partition rolls several times."""
 
     records: int
     partitions: int
@@ -48,87 +48,94 @@ class _Plan:
         return 2 * self.segment_bytes
 
 
-@click.command("demo")
+@click.command("demo", epilog="Example: tierd demo --mib 64")
 @click.option(
     "--mib", default=256, show_default=True, type=click.IntRange(16, 1 << 20), help="Data to produce, in MiB."
 )
-@click.option(
-    "--dir", "place", metavar="DIR", type=click.Path(path_type=Path), help="Work in this empty directory and keep it."
-)
+@click.option("--dir", "keep_dir", metavar="DIR", type=PLACE, help="Use this empty directory and keep its contents.")
 @json_option
-def demo(mib: int, place: Path | None, as_json: bool) -> int:
-    """Start tierd, produce with a Kafka client, watch segments move to the bucket, read all back, check each byte."""
-    from tierd.cli import demo_traffic as traffic  # the client's library takes its time
+def demo(mib: int, keep_dir: Path | None, as_json: bool) -> int:
+    """Start tierd, produce with a Kafka client, wait until the segments are tiered, and verify every record."""
+    from tierd.cli import demo_traffic as traffic  # confluent-kafka is slow to import
 
-    plan = _Plan(mib * MIB // traffic.RECORD_BYTES, traffic.PARTITIONS, traffic.RECORD_BYTES)
-    with _workplace(place) as directory, _daemon(directory, plan) as daemon, byte_bars() as bars:
-        report = _Run(daemon, plan, bars).report()
+    workload = _Workload(mib * MIB // traffic.RECORD_BYTES, traffic.PARTITIONS, traffic.RECORD_BYTES)
+    with _work_directory(keep_dir) as directory, _daemon(directory, workload) as daemon, byte_bars() as bars:
+        report = _Demo(daemon, workload, bars).report()
     if as_json:
         print_json(report)
     else:
-        _show(report)
+        _print_report(report)
     return 0
 
 
 @contextmanager
-def _workplace(place: Path | None) -> Iterator[Path]:
-    if place is None:
+def _work_directory(keep_dir: Path | None) -> Iterator[Path]:
+    if keep_dir is None:
         directory = Path(tempfile.mkdtemp(prefix="tierd-demo-"))
         try:
             yield directory
         finally:
             shutil.rmtree(directory)
         return
-    place.mkdir(parents=True, exist_ok=True)
-    if any(place.iterdir()):
-        raise click.UsageError(f"{place} is not empty")
-    yield place.resolve()
+    keep_dir.mkdir(parents=True, exist_ok=True)
+    if any(keep_dir.iterdir()):
+        raise click.UsageError(f"{keep_dir} is not empty")
+    yield keep_dir.resolve()
 
 
-def _daemon(directory: Path, plan: _Plan) -> DaemonProcess:
+def _daemon(directory: Path, workload: _Workload) -> DaemonProcess:
     sets = {
-        "num.partitions": str(plan.partitions),
-        "segment.bytes": str(plan.segment_bytes),
-        "local.retention.bytes": str(plan.kept_local_bytes),
+        "num.partitions": str(workload.partitions),
+        "segment.bytes": str(workload.segment_bytes),
+        "local.retention.bytes": str(workload.kept_local_bytes),
         "log.retention.check.interval.ms": "500ms",
     }
-    _tell(f"tierd serve, data in {directory / 'data'}, bucket {directory / 'bucket'}")
-    _tell(f"{plan.partitions} partitions, segments of {show_bytes(plan.segment_bytes)}, two kept on the disk each")
+    _print_stderr(f"tierd serve, data in {directory / 'data'}, bucket {directory / 'bucket'}")
+    _print_stderr(
+        f"{workload.partitions} partitions, {show_bytes(workload.segment_bytes)} segments, two of each kept locally"
+    )
     return DaemonProcess(
         directory / "data", remote=f"file:{directory / 'bucket'}", log=directory / "tierd.log", sets=sets
     )
 
 
-class _Run:
-    """The steps of the demo, with a bar each for what goes in, what lies in either tier, and what comes out."""
+class _Demo:
+    """The steps of the demo, with progress bars for the bytes produced, stored in each tier, and consumed."""
 
-    def __init__(self, daemon: DaemonProcess, plan: _Plan, bars: Progress) -> None:
+    def __init__(self, daemon: DaemonProcess, workload: _Workload, bars: Progress) -> None:
         self._daemon = daemon
-        self._plan = plan
+        self._workload = workload
         self._bars = bars
-        self._total = plan.records * plan.record_bytes
-        self._looked_s = 0.0
-        self._in = bars.add_task("produced", total=self._total, detail="")
-        self._bucket = bars.add_task("in the bucket", total=self._total, detail="")
-        self._disk = bars.add_task("on the disk", total=self._total, detail="")
-        self._out = bars.add_task("read back", total=self._total, detail="")
+        self._total = workload.records * workload.record_bytes
+        self._polled_s = 0.0
+        self._produced_bar = bars.add_task("produced", total=self._total, detail="")
+        self._remote_bar = bars.add_task("in the bucket", total=self._total, detail="")
+        self._local_bar = bars.add_task("on local disk", total=self._total, detail="")
+        self._consumed_bar = bars.add_task("read back", total=self._total, detail="")
 
     def report(self) -> dict[str, Any]:
         from tierd.cli import demo_traffic as traffic
 
         started_s = time.monotonic()
-        traffic.produce(self._daemon.address, TOPIC, self._plan.records, self._produced)
-        self._bars.update(self._in, completed=self._total)
+        traffic.produce(self._daemon.address, TOPIC, self._workload.records, self._on_produced)
+        self._bars.update(self._produced_bar, completed=self._total)
         produced_s = time.monotonic()
-        self._tell(f"produced {size(self._total)}, {self._plan.records} records")
-        ask(self._daemon.control, "copy", wait=True, roll=True, timeout_ms=None, on_progress=lambda _: self._look())
-        rows = self._wait_until_left()
+        self._print(f"produced {size(self._total)}, {self._workload.records} records")
+        ask(
+            self._daemon.control,
+            "copy",
+            wait=True,
+            roll=True,
+            timeout_ms=None,
+            on_progress=lambda _: self._poll_if_due(),
+        )
+        rows = self._wait_until_evicted()
         tiered_s = time.monotonic()
-        self._tell("all of it is in the bucket; the disk kept the newest")
+        self._print("all records are in the bucket; only the newest segments remain on local disk")
         starts = {row["partition"]: row["local_start"] for row in rows}
-        read = traffic.consume(self._daemon.address, TOPIC, self._plan.records, starts, self._read)
+        read = traffic.consume(self._daemon.address, TOPIC, self._workload.records, starts, self._on_consumed)
         return {
-            "records": self._plan.records,
+            "records": self._workload.records,
             "bytes": self._total,
             "partitions": rows,
             "from_bucket": {"records": read.remote_records, "bytes": read.remote_bytes},
@@ -139,44 +146,46 @@ class _Run:
             },
         }
 
-    def _tell(self, text: str) -> None:
-        self._bars.console.print(text, highlight=False)  # above the bars, not through them
+    def _print(self, text: str) -> None:
+        self._bars.console.print(text, highlight=False)  # printed above the progress bars
 
-    def _produced(self, done_bytes: int) -> None:
-        self._bars.update(self._in, completed=done_bytes)
-        self._look()
+    def _on_produced(self, done_bytes: int) -> None:
+        self._bars.update(self._produced_bar, completed=done_bytes)
+        self._poll_if_due()
 
-    def _read(self, done_bytes: int) -> None:
-        self._bars.update(self._out, completed=done_bytes)
+    def _on_consumed(self, done_bytes: int) -> None:
+        self._bars.update(self._consumed_bar, completed=done_bytes)
 
-    def _look(self) -> None:
-        if time.monotonic() - self._looked_s >= _LOOK_S:
-            self._rows()
+    def _poll_if_due(self) -> None:
+        if time.monotonic() - self._polled_s >= _POLL_S:
+            self._poll_status()
 
-    def _rows(self) -> list[dict[str, Any]]:
-        answer = ask(self._daemon.control, "status").result["partitions"]
-        rows = sorted((row for row in answer if row["topic"] == TOPIC), key=lambda row: int(row["partition"]))
-        self._bars.update(self._bucket, completed=sum(row["remote_bytes"] or 0 for row in rows))
-        self._bars.update(self._disk, completed=sum(row["local_bytes"] for row in rows))
-        self._looked_s = time.monotonic()
+    def _poll_status(self) -> list[dict[str, Any]]:
+        partitions = ask(self._daemon.control, "status").result["partitions"]
+        rows = sorted((row for row in partitions if row["topic"] == TOPIC), key=lambda row: int(row["partition"]))
+        self._bars.update(self._remote_bar, completed=sum(row["remote_bytes"] or 0 for row in rows))
+        self._bars.update(self._local_bar, completed=sum(row["local_bytes"] for row in rows))
+        self._polled_s = time.monotonic()
         return rows
 
-    def _wait_until_left(self) -> list[dict[str, Any]]:
-        """Until everything is copied, and no partition has more on the disk than it may. Raises DemoFailed."""
-        limit = self._plan.kept_local_bytes + self._plan.segment_bytes
-        deadline_s = time.monotonic() + LEAVE_TIMEOUT_S
+    def _wait_until_evicted(self) -> list[dict[str, Any]]:
+        """Wait until everything is uploaded and local retention is met. Raise DemoFailed after a timeout."""
+        limit = self._workload.kept_local_bytes + self._workload.segment_bytes
+        deadline_s = time.monotonic() + _TIMEOUT_S
         while True:
-            rows = self._rows()
-            late = [row for row in rows if row["local_bytes"] > limit or row["copied_to"] != row["log_end"]]
-            if rows and not late:
+            rows = self._poll_status()
+            pending = [row for row in rows if row["local_bytes"] > limit or row["copied_to"] != row["log_end"]]
+            if rows and not pending:
                 return rows
             if time.monotonic() > deadline_s:
-                raise DemoFailed(f"still not in the bucket or off the disk after {LEAVE_TIMEOUT_S} s: {late}")
-            time.sleep(_LOOK_S)
+                raise DemoFailed(f"not uploaded and evicted within {_TIMEOUT_S} s: {pending}")
+            time.sleep(_POLL_S)
 
 
-def _show(report: dict[str, Any]) -> None:
-    table = Table(title="What lay where while it was read", title_justify="left", box=None, pad_edge=False)
+def _print_report(report: dict[str, Any]) -> None:
+    table = Table(
+        title="Where the records were stored when they were read", title_justify="left", box=None, pad_edge=False
+    )
     for name in ("partition", "offsets only in the bucket", "offsets in both", "local", "remote"):
         table.add_column(name, justify="left" if name == "partition" else "right")
     for row in report["partitions"]:
@@ -190,11 +199,10 @@ def _show(report: dict[str, Any]) -> None:
     Console().print(table)
     bucket, disk = report["from_bucket"], report["from_disk"]
     click.echo(
-        f"read back {report['records']} records, each byte as it was sent: "
-        f"{bucket['records']} ({size(bucket['bytes'])}) from the bucket, "
-        f"{disk['records']} ({size(disk['bytes'])}) from the disk"
+        f"read back and verified {report['records']} records: {bucket['records']} ({size(bucket['bytes'])}) from the "
+        f"bucket, {disk['records']} ({size(disk['bytes'])}) from local disk"
     )
 
 
-def _tell(text: str) -> None:
+def _print_stderr(text: str) -> None:
     stderr().print(text, highlight=False, soft_wrap=True)

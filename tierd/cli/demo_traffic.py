@@ -1,4 +1,4 @@
-"""The demo's records, in and out, with confluent-kafka: number n goes to partition n % 4, its bytes follow from n."""
+"""Producer and consumer of the demo. Record n goes to partition n % 4, and its contents are derived from n."""
 
 import random
 import time
@@ -13,25 +13,25 @@ from tierd.config.topic import MIB
 
 RECORD_BYTES = 1024
 PARTITIONS = 4
-SILENCE_S = 60.0
-"""No record for so long means that none will come."""
+_IDLE_TIMEOUT_S = 60.0
+"""Give up after this long without progress."""
 
-_POOL = random.Random(7).randbytes(MIB + RECORD_BYTES)  # noqa: S311 (data to look at, no secret)
+_POOL = random.Random(7).randbytes(MIB + RECORD_BYTES)  # noqa: S311 (test data)
 _BATCH = 1000
-_ERRORS = 3
-"""As syslog counts."""
-_LOOK_S = 0.3
+_LOG_ERRORS_ONLY = 3
+"""The syslog level LOG_ERR."""
+_POLL_S = 0.3
 
 OnBytes = Callable[[int], None]
 
 
 class TrafficFailed(TierdError):
-    """A record was refused, is missing, or is not what was sent."""
+    """A record was rejected, is missing, or differs from what was sent."""
 
 
 @dataclass(slots=True)
 class Tally:
-    """What was read, by the tier it came from."""
+    """Counts of the consumed records, by the tier that they were read from."""
 
     remote_records: int = 0
     remote_bytes: int = 0
@@ -45,12 +45,12 @@ class Tally:
 
 
 def value_of(n: int) -> bytes:
-    at = n * 127 % MIB
-    return n.to_bytes(8, "big") + _POOL[at : at + RECORD_BYTES - 8]
+    start = n * 127 % MIB
+    return n.to_bytes(8, "big") + _POOL[start : start + RECORD_BYTES - 8]
 
 
 def produce(address: str, topic: str, records: int, on_bytes: OnBytes) -> None:
-    """Send the records, idempotent and acks=all; return when each is acknowledged. Raises TrafficFailed."""
+    """Send the records with idempotence and acks=all, and wait for all acknowledgements. Raise TrafficFailed."""
     failed: list[KafkaError] = []
     acknowledged = 0
 
@@ -60,50 +60,50 @@ def produce(address: str, topic: str, records: int, on_bytes: OnBytes) -> None:
         if error is not None:
             failed.append(error)
 
-    def look() -> None:
+    def report_progress() -> None:
         on_bytes(acknowledged * RECORD_BYTES)
         if failed:
-            raise TrafficFailed(f"tierd refused a record: {failed[0].str()}")
+            raise TrafficFailed(f"tierd rejected a record: {failed[0].str()}")
 
     settings = {"enable.idempotence": True, "acks": "all", "linger.ms": 20, "batch.size": MIB}
-    # It warns of each try to get a producer id before it is connected, as if something were wrong.
-    producer = Producer({"bootstrap.servers": address, "log_level": _ERRORS, **settings})
+    # Suppress librdkafka's harmless warnings about requesting a producer id before it is connected.
+    producer = Producer({"bootstrap.servers": address, "log_level": _LOG_ERRORS_ONLY, **settings})
     for n in range(records):
         while True:
             try:
                 producer.produce(topic, value_of(n), str(n).encode(), n % PARTITIONS, on_delivery=delivered)
                 break
-            except BufferError:  # as many on their way as may be
-                producer.poll(_LOOK_S)
-                look()
+            except BufferError:  # the producer's queue is full
+                producer.poll(_POLL_S)
+                report_progress()
         if n % _BATCH == 0:
             producer.poll(0)
-            look()
-    _flush(producer, look)
+            report_progress()
+    _flush(producer, report_progress)
 
 
-def _flush(producer: Producer, look: Callable[[], None]) -> None:
-    left, moved_s = len(producer), time.monotonic()
-    while left:
-        now_left = producer.flush(_LOOK_S)
-        look()
-        if now_left < left:
-            left, moved_s = now_left, time.monotonic()
-        elif time.monotonic() - moved_s > SILENCE_S:
-            raise TrafficFailed(f"{left} records were not acknowledged within {SILENCE_S:.0f} s")
+def _flush(producer: Producer, report_progress: Callable[[], None]) -> None:
+    pending, progress_s = len(producer), time.monotonic()
+    while pending:
+        still_pending = producer.flush(_POLL_S)
+        report_progress()
+        if still_pending < pending:
+            pending, progress_s = still_pending, time.monotonic()
+        elif time.monotonic() - progress_s > _IDLE_TIMEOUT_S:
+            raise TrafficFailed(f"{pending} records were not acknowledged within {_IDLE_TIMEOUT_S:.0f} s")
 
 
 def consume(address: str, topic: str, records: int, local_starts: Mapping[int, int], on_bytes: OnBytes) -> Tally:
-    """Read every record from the first on and hold it against what was sent. Raises TrafficFailed."""
+    """Consume every record from offset 0 and compare it with what was sent. Raise TrafficFailed."""
     consumer = Consumer({"bootstrap.servers": address, "group.id": "tierd-demo", "enable.auto.commit": False})
     tally = Tally()
     try:
         consumer.assign([TopicPartition(topic, number, 0) for number in range(PARTITIONS)])
         while tally.records < records:
-            # consume() waits until it has all it was asked for
-            messages = consumer.consume(min(_BATCH, records - tally.records), SILENCE_S)
+            # consume() blocks until it has the requested number of messages.
+            messages = consumer.consume(min(_BATCH, records - tally.records), _IDLE_TIMEOUT_S)
             if not messages:
-                raise TrafficFailed(f"{records - tally.records} of {records} records did not come")
+                raise TrafficFailed(f"{records - tally.records} of {records} records were not received")
             for message in messages:
                 check(message, tally, local_starts)
             on_bytes(tally.remote_bytes + tally.local_bytes)
@@ -112,8 +112,8 @@ def consume(address: str, topic: str, records: int, local_starts: Mapping[int, i
     return tally
 
 
-class Received(Protocol):
-    """What is asked of a confluent-kafka Message."""
+class _Message(Protocol):
+    """The methods of a confluent-kafka Message that the demo uses."""
 
     def error(self) -> KafkaError | None: ...
 
@@ -126,17 +126,17 @@ class Received(Protocol):
     def value(self) -> str | bytes | None: ...
 
 
-def check(message: Received, tally: Tally, local_starts: Mapping[int, int]) -> None:
-    """Count the record, or raise TrafficFailed when it is not the next one that was sent to its partition."""
+def check(message: _Message, tally: Tally, local_starts: Mapping[int, int]) -> None:
+    """Count the record. Raise TrafficFailed if it is not the next one that was sent to its partition."""
     error, value, partition, offset = message.error(), message.value(), message.partition(), message.offset()
     if error is not None:
         raise KafkaException(error)
     if partition is None or offset is None or value is None:
-        raise TrafficFailed("a record without partition, offset or value came")
-    due = tally.next_offset.get(partition, 0)
+        raise TrafficFailed("received a record without a partition, offset or value")
+    expected = tally.next_offset.get(partition, 0)
     n = offset * PARTITIONS + partition
-    if offset != due or message.key() != str(n).encode() or value != value_of(n):
-        raise TrafficFailed(f"partition {partition}, offset {offset}: not the record that was sent as number {due}")
+    if offset != expected or message.key() != str(n).encode() or value != value_of(n):
+        raise TrafficFailed(f"partition {partition}, offset {offset}: expected the record sent at offset {expected}")
     tally.next_offset[partition] = offset + 1
     if offset < local_starts[partition]:
         tally.remote_records += 1

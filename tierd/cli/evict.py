@@ -1,4 +1,4 @@
-"""`tierd evict`: asks a running daemon to drop local segments that the bucket has."""
+"""`tierd evict`: makes a running daemon delete local segments that are in the bucket."""
 
 from pathlib import Path
 
@@ -10,14 +10,14 @@ from tierd.cli.screen import verb_progress
 from tierd.cli.verbs import report
 
 
-@click.command("evict")
+@click.command("evict", epilog="Example: tierd evict --data data --dry-run")
 @place_options
 @dry_run_option
 @json_option
 def evict(config: Path | None, data: tuple[Path, ...], state: Path | None, dry_run: bool, as_json: bool) -> int:
-    """Drop every local segment whose copy is committed, whatever local retention says, and wait for it.
+    """Delete every local segment that is committed to the bucket, regardless of local retention.
 
-    Segments that are not copied stay; that is no failure. Exit code 5 while the bucket is not claimed.
+    Segments that are not copied yet are kept, which is not an error. Exits with 5 if the bucket is not claimed.
     """
     socket = settings_at(config, data, state).control_socket
     with verb_progress("evict") as show:

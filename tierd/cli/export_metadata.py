@@ -1,4 +1,4 @@
-"""`tierd export-metadata`: what Kafka's remote log metadata topic has to hold for it to go on from a bucket."""
+"""`tierd export-metadata`: writes the remote log metadata topic that Kafka needs to take over a bucket."""
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -9,10 +9,10 @@ import click
 
 from tierd.base.clock import SystemClock
 from tierd.base.disk import Disk
-from tierd.base.errors import StartRefused, Usage
+from tierd.base.errors import StartRefused
 from tierd.base.exits import Exit
 from tierd.base.ids import ID_BYTES, TopicPartition, Uuid
-from tierd.cli.places import dry_run_option, json_option
+from tierd.cli.places import config_option, dry_run_option, json_option, remote_option, require_bucket_url, set_option
 from tierd.cli.screen import print_json, size, verb_progress
 from tierd.cli.surveying import survey
 from tierd.config.load import Options, load
@@ -37,23 +37,27 @@ _THREADS = 8
 _PATH = click.Path(path_type=Path)
 
 
-def _id(_context: click.Context, _option: click.Parameter, text: str | None) -> Uuid | None:
+def _parse_topic_id(_context: click.Context, _option: click.Parameter, text: str | None) -> Uuid | None:
     try:
         return None if text is None else Uuid.parse(text)
     except ValueError as error:
         raise click.BadParameter(str(error)) from error
 
 
-@click.command("export-metadata")
-@click.option("--remote", metavar="URL", help="The bucket: s3://BUCKET/PREFIX/ or file:DIR. It is only read.")
-@click.option("--to", metavar="DIR", type=_PATH, required=True, help="A log directory of Kafka, which does not run.")
-@click.option("--topic", "topics", metavar="NAME", multiple=True, help="Only this topic; may be repeated.")
+@click.command("export-metadata", epilog="Example: tierd export-metadata --remote s3://my-bucket/logs/ --to kafka-logs")
+@remote_option
+@click.option("--to", metavar="DIR", type=_PATH, required=True, help="Log directory of a stopped Kafka broker.")
+@click.option("--topic", "topics", metavar="NAME", multiple=True, help="Select only this topic; may be repeated.")
 @click.option("--partitions", metavar="N", type=click.IntRange(1, 10_000), default=PARTITIONS, show_default=True,
-              help=f"Kafka's {TOPIC} has so many.")  # fmt: skip
-@click.option("--topic-id", metavar="ID", callback=_id, help="Its id, where Kafka has it already; else a new one.")
-@click.option("--node-id", metavar="N", type=click.IntRange(0), default=0, help="Who says that topics were deleted.")
-@click.option("-c", "--config", metavar="FILE", type=_PATH, help="tierd.toml.")
-@click.option("--set", "sets", metavar="KEY=VALUE", multiple=True, help="Any setting; may be repeated.")
+              help=f"Number of partitions of {TOPIC}.")  # fmt: skip
+@click.option(
+    "--topic-id", metavar="ID", callback=_parse_topic_id, help="Id of that topic, if Kafka has it. Default: a new id."
+)
+@click.option(
+    "--node-id", metavar="N", type=click.IntRange(0), default=0, help="Broker id recorded in topic deletions."
+)
+@config_option
+@set_option
 @dry_run_option
 @json_option
 def export_metadata(
@@ -68,52 +72,52 @@ def export_metadata(
     dry_run: bool,
     as_json: bool,
 ) -> int:
-    """Write the partitions of __remote_log_metadata for a Kafka with Aiven's plugin to go on from a bucket.
+    """Write the __remote_log_metadata partitions with which Kafka and Aiven's plugin can take over a bucket.
 
-    Every segment gets the records that such a Kafka would have written for it, in the partition where it looks for
-    them; what is below log start and waits for its delete is said to be on its way out, topics that were deleted are
-    said to be. Whoever wrote the bucket must be gone by then. One GET for each segment.
+    Each segment gets the records that Kafka would have written, in the partition where Kafka expects them. Segments
+    below the log start offset are marked as being deleted, and deleted topics as deleted. Stop the writer of the bucket
+    first. The export makes one GET request per segment.
 
-    Exit code 1 when a segment's manifest cannot be read: it has no records.
+    Exits with 1 if the manifest of a segment cannot be read; that segment is not exported.
     """
     settings = load(Options(config=config, data=(to,), remote=remote, sets=sets))
-    if settings.remote.url is None:
-        raise Usage("say which bucket: --remote URL")
-    target = settings.data_dirs[0]
-    _check_free(target)
-    with survey(settings, settings.remote.url) as found:
-        export = plan_export(found, topics)
-        document = _document(found.bucket, export, partitions, dry_run=dry_run)
+    url, target = require_bucket_url(settings), settings.data_dirs[0]
+    _check_topic_absent(target)
+    with survey(settings, url) as bucket_survey:
+        export = plan_export(bucket_survey, topics)
+        document = _document(bucket_survey.bucket, export, partitions, dry_run=dry_run)
         unreadable: Sequence[Unreadable] = ()
         if not dry_run:
             topic_id = topic_id or Uuid(token_bytes(ID_BYTES))
-            unreadable = _write(found.bucket, export, target, topic_id, partitions, node_id)
+            unreadable = _write_partitions(bucket_survey.bucket, export, target, topic_id, partitions, node_id)
             document |= {"topic_id": str(topic_id)}
     if as_json:
-        print_json(document | {"unreadable": [{"key": one.key, "reason": one.reason} for one in unreadable]})
+        print_json(
+            document | {"unreadable": [{"key": manifest.key, "reason": manifest.reason} for manifest in unreadable]}
+        )
     else:
-        _show(export, unreadable, target, partitions, dry_run=dry_run)
-        click.echo(f"the plugin finds the objects with rsm.config.key.prefix={document['key_prefix']}")
+        _print_report(export, unreadable, target, partitions, dry_run=dry_run)
+        click.echo(f"configure the plugin with rsm.config.key.prefix={document['key_prefix']}")
     return Exit.FAILED if unreadable else Exit.DONE
 
 
-def _check_free(target: Path) -> None:
-    """Raises StartRefused where partitions of that topic are already: two logs cannot be made into one."""
-    there = sorted(path.name for path in target.glob(f"{TOPIC}-*") if not path.name.endswith("-delete"))
-    if there:
-        raise StartRefused(f"{target} has {there[0]} already: move the directories of {TOPIC} away first")
+def _check_topic_absent(target: Path) -> None:
+    """Raise StartRefused if *target* already has partitions of the topic, because two logs cannot be merged."""
+    existing = sorted(path.name for path in target.glob(f"{TOPIC}-*") if not path.name.endswith("-delete"))
+    if existing:
+        raise StartRefused(f"{target} already contains {existing[0]}: move the directories of {TOPIC} away first")
 
 
-def _write(
+def _write_partitions(
     bucket: Bucket, export: Export, target: Path, topic_id: Uuid, partitions: int, node_id: int
 ) -> Sequence[Unreadable]:
-    """Raises RemoteUnavailable before anything is written; StartRefused, DiskFull, OSError."""
+    """Write the partitions. Raise RemoteUnavailable (before any write), StartRefused, DiskFull or OSError."""
     disk, now_ms = PosixDisk(), SystemClock().now_ms()
     make_folder(disk, target)
     lock = DirectoryLock(target)
     try:
         with verb_progress("export-metadata") as show:
-            made = make_values(
+            encoded = make_values(
                 bucket,
                 export,
                 partitions=partitions,
@@ -124,15 +128,15 @@ def _write(
             )
         for number in range(partitions):
             name = TopicPartition(TOPIC, number)
-            _clear(disk, under_way(target, name, topic_id))
-            make_partition(disk, target, name, topic_id, batches(made.values.get(number, []), now_ms))
-        return made.unreadable
+            _remove_leftovers(disk, under_way(target, name, topic_id))
+            make_partition(disk, target, name, topic_id, batches(encoded.values.get(number, []), now_ms))
+        return encoded.unreadable
     finally:
         lock.release()
 
 
-def _clear(disk: Disk, folder: Path) -> None:
-    """Take away what a run that was cut off has left."""
+def _remove_leftovers(disk: Disk, folder: Path) -> None:
+    """Remove the temporary directory of an interrupted run."""
     if folder.is_dir():
         for path in sorted(folder.iterdir()):
             disk.unlink(path)
@@ -145,7 +149,7 @@ def _progress(export: Export, done: int) -> Mapping[str, Any]:
 
 
 def _document(bucket: Bucket, export: Export, partitions: int, *, dry_run: bool) -> dict[str, Any]:
-    """What --json prints; ends are exclusive."""
+    """Return the --json document. End offsets are exclusive."""
     return {
         "url": bucket.url,
         "key_prefix": bucket.keys.prefix,
@@ -153,50 +157,56 @@ def _document(bucket: Bucket, export: Export, partitions: int, *, dry_run: bool)
         "segments": export.segments,
         "records": export.records,
         "requests": export.segments,
-        "partitions": [_facts(one, partitions) for one in export.partitions],
-        "deleted": [_deleted(one, partitions) for one in export.deleted],
+        "partitions": [_partition_row(partition, partitions) for partition in export.partitions],
+        "deleted": [_deleted_row(partition, partitions) for partition in export.deleted],
     }
 
 
-def _facts(one: ExportedPartition, partitions: int) -> dict[str, Any]:
+def _partition_row(exported: ExportedPartition, partitions: int) -> dict[str, Any]:
     return {
-        "topic": one.topic,
-        "topic_id": str(one.part.topic_id),
-        "partition": one.part.partition,
-        "metadata_partition": metadata_partition(one.part, partitions),
-        "log_start": one.log_start,
-        "log_end": one.log_end,
-        "segments": len(one.segments),
-        "released": one.released,
-        "bytes": one.size_bytes,
-        "lost": [{"start": start, "stop": stop} for start, stop in one.lost],
+        "topic": exported.topic,
+        "topic_id": str(exported.part.topic_id),
+        "partition": exported.part.partition,
+        "metadata_partition": metadata_partition(exported.part, partitions),
+        "log_start": exported.log_start,
+        "log_end": exported.log_end,
+        "segments": len(exported.segments),
+        "released": exported.released,
+        "bytes": exported.size_bytes,
+        "lost": [{"start": start, "stop": stop} for start, stop in exported.lost],
     }
 
 
-def _deleted(one: DeletedPartition, partitions: int) -> dict[str, Any]:
+def _deleted_row(deleted: DeletedPartition, partitions: int) -> dict[str, Any]:
     return {
-        "topic": one.topic,
-        "topic_id": str(one.part.topic_id),
-        "partition": one.part.partition,
-        "metadata_partition": metadata_partition(one.part, partitions),
-        "has_objects": one.has_objects,
+        "topic": deleted.topic,
+        "topic_id": str(deleted.part.topic_id),
+        "partition": deleted.part.partition,
+        "metadata_partition": metadata_partition(deleted.part, partitions),
+        "has_objects": deleted.has_objects,
     }
 
 
-def _show(export: Export, unreadable: Sequence[Unreadable], target: Path, partitions: int, *, dry_run: bool) -> None:
-    for one in export.partitions:
-        where = f"{TOPIC}-{metadata_partition(one.part, partitions)}"
-        released = f", {one.released} of them wait for their delete" if one.released else ""
-        what = f"{len(one.segments)} segments, {size(one.size_bytes)}{released}"
+def _print_report(
+    export: Export, unreadable: Sequence[Unreadable], target: Path, partitions: int, *, dry_run: bool
+) -> None:
+    for partition in export.partitions:
+        where = f"{TOPIC}-{metadata_partition(partition.part, partitions)}"
+        released = f", {partition.released} of them pending deletion" if partition.released else ""
+        contents = f"{len(partition.segments)} segments, {size(partition.size_bytes)}{released}"
         click.echo(
-            f"{one.topic}-{one.part.partition}: offsets {one.log_start} to {one.log_end} (exclusive), {what}; {where}"
+            f"{partition.topic}-{partition.part.partition}: offsets {partition.log_start} to {partition.log_end} (exclusive), {contents}; {where}"
         )
-        for start, stop in one.lost:
-            click.echo(f"{one.topic}-{one.part.partition}: the bucket lacks offsets {start} to {stop - 1}", err=True)
-    left = sorted({one.topic for one in export.deleted if one.has_objects})
-    if left:
-        click.echo(f"deleted topics that still have objects, which Kafka will not delete: {', '.join(left)}", err=True)
-    for bad in unreadable:
-        click.echo(f"NOT EXPORTED: {bad.key}: {bad.reason}", err=True)
-    done = "would be written" if dry_run else f"written to {target}"
-    click.echo(f"{done}: {export.records} records of {export.segments} segments in {partitions} partitions of {TOPIC}")
+        for start, stop in partition.lost:
+            click.echo(
+                f"{partition.topic}-{partition.part.partition}: offsets {start} to {stop - 1} are missing", err=True
+            )
+    undeleted = sorted({partition.topic for partition in export.deleted if partition.has_objects})
+    if undeleted:
+        click.echo(f"Kafka will not remove the objects of these deleted topics: {', '.join(undeleted)}", err=True)
+    for manifest in unreadable:
+        click.echo(f"NOT EXPORTED: {manifest.key}: {manifest.reason}", err=True)
+    outcome = "would be written" if dry_run else f"written to {target}"
+    click.echo(
+        f"{outcome}: {export.records} records of {export.segments} segments in {partitions} partitions of {TOPIC}"
+    )

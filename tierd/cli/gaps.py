@@ -1,4 +1,4 @@
-"""`tierd gaps`: offsets that the bucket has lost, and that somebody accepts that they are."""
+"""`tierd gaps list|accept`: lists offset ranges that are missing from the bucket, and accepts their loss."""
 
 import getpass
 import os
@@ -15,27 +15,27 @@ from tierd.cli.places import dry_run_option, json_option, place_options, setting
 from tierd.cli.screen import print_json
 
 
-@click.group("gaps")
+@click.group("gaps", epilog="Example: tierd gaps list --data data")
 def gaps() -> None:
-    """Offsets that the bucket has lost: which they are, and that somebody accepts it."""
+    """List offset ranges that are missing from the bucket, or accept their loss."""
 
 
-@gaps.command("list")
+@gaps.command("list", epilog="Example: tierd gaps list --data data")
 @place_options
 @json_option
 def list_(config: Path | None, data: tuple[Path, ...], state: Path | None, as_json: bool) -> int:
-    """Show what is lost, accepted or not."""
+    """List the missing offset ranges, including those already accepted."""
     reply = ask(settings_at(config, data, state).control_socket, "gaps")
-    _show(reply, as_json=as_json)
+    _print_gaps(reply, as_json=as_json)
     return reply.exit
 
 
-@gaps.command("accept")
+@gaps.command("accept", epilog="Example: tierd gaps accept orders-0 --data data --why 'deleted by mistake'")
 @click.argument("partition", metavar="TOPIC-PARTITION", type=Partition())
 @place_options
-@click.option("--offsets", metavar="FIRST-LAST", type=Offsets(), help="Only these; by default all that is lost there.")
-@click.option("--why", metavar="TEXT", required=True, help="What has happened; kept in the bucket.")
-@click.option("--who", metavar="NAME", help="Who accepts it; by default you on this host.")
+@click.option("--offsets", metavar="FIRST-LAST", type=Offsets(), help="Accept only this range. Default: all gaps.")
+@click.option("--why", metavar="TEXT", required=True, help="Reason for the loss; stored in the bucket.")
+@click.option("--who", metavar="NAME", help="Who accepts the loss. Default: USER@HOST.")
 @dry_run_option
 @json_option
 def accept(
@@ -49,13 +49,13 @@ def accept(
     dry_run: bool,
     as_json: bool,
 ) -> int:
-    """Accept that offsets are lost: `tierd verify` is green there, nothing waits for them any more.
+    """Accept the loss of offsets, so that `tierd verify` passes and consumers skip them instead of waiting.
 
-    Readers go on behind them. What the disk still has is copied again by itself and cannot be accepted. What is left of
-    the objects stays in the bucket.
+    Offsets that are still on local disk cannot be accepted, because tierd uploads them again. The remaining objects of
+    the affected segments stay in the bucket.
     """
     if not why.strip():
-        raise click.UsageError("--why takes a reason")
+        raise click.UsageError("--why must not be empty")
     reply = ask(
         settings_at(config, data, state).control_socket,
         "accept_gap",
@@ -64,31 +64,33 @@ def accept(
         start=offsets[0] if offsets else None,
         stop=offsets[1] if offsets else None,
         why=why,
-        who=who or _me(),
+        who=who or _user_at_host(),
         dry_run=dry_run,
     )
-    _show(reply, as_json=as_json, done="would be accepted" if dry_run else "accepted")
+    _print_gaps(reply, as_json=as_json, label="would be accepted" if dry_run else "accepted")
     return reply.exit
 
 
-def _me() -> str:
+def _user_at_host() -> str:
     try:
         user = getpass.getuser()
-    except (KeyError, OSError):  # a uid without a name, in a container say
+    except (KeyError, OSError):  # a uid without a passwd entry, as in a container
         user = f"uid {os.getuid()}"
     return f"{user}@{socket.gethostname()}"
 
 
-def _show(reply: Reply, *, as_json: bool, done: str = "accepted") -> None:
-    """Result: [{topic, partition, start, stop, accepted, why, who, accepted_ms}]; ends are exclusive."""
+def _print_gaps(reply: Reply, *, as_json: bool, label: str = "accepted") -> None:
+    """Print rows of {topic, partition, start, stop, accepted, why, who, accepted_ms}. `stop` is exclusive."""
     if as_json:
         print_json(reply.result)
         return
     for row in reply.result:
-        what = f"{row['topic']}-{row['partition']}: offsets {row['start']} to {row['stop'] - 1}: "
-        click.echo(what + (f"{done} by {row['who']}{_when(row)}: {row['why']}" if row["accepted"] else row["why"]))
+        prefix = f"{row['topic']}-{row['partition']}: offsets {row['start']} to {row['stop'] - 1}: "
+        click.echo(
+            prefix + (f"{label} by {row['who']}{_accepted_at(row)}: {row['why']}" if row["accepted"] else row["why"])
+        )
 
 
-def _when(row: dict[str, Any]) -> str:
+def _accepted_at(row: dict[str, Any]) -> str:
     ms = row["accepted_ms"]
     return "" if ms is None else datetime.fromtimestamp(ms / 1000, UTC).strftime(", %Y-%m-%d %H:%M UTC")

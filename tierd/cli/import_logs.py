@@ -17,7 +17,7 @@ from tierd.base.errors import StartRefused, Usage
 from tierd.base.exits import Exit
 from tierd.base.ids import ID_BYTES, TopicPartition, Uuid
 from tierd.cli.alone import alone_in
-from tierd.cli.places import dry_run_option, json_option
+from tierd.cli.places import config_option, dry_run_option, json_option, set_option
 from tierd.cli.screen import print_json, size, verb_progress
 from tierd.config.load import Options, load
 from tierd.config.model import Settings
@@ -42,17 +42,15 @@ _HOLDER = "import_id"
 _PATH = click.Path(path_type=Path)
 
 
-@click.command("import")
+@click.command("import", epilog="Example: tierd import --from kafka-logs --remote s3://my-bucket/logs/ --state state")
 @click.option("--from", "sources", metavar="DIR", type=_PATH, multiple=True, required=True,
-              help="A log directory of Kafka, only read; may be repeated.")  # fmt: skip
-@click.option("--remote", metavar="URL", required=True, help="The bucket: s3://BUCKET/PREFIX/ or file:DIR.")
-@click.option("--state", metavar="DIR", type=_PATH, required=True, help="Where it is noted how far the import is.")
-@click.option(
-    "--topic", "topics", metavar="PATTERN", multiple=True, help="Only such topics (orders-*); may be repeated."
-)
-@click.option("--active", is_flag=True, help="Active segments, too, of a Kafka that was stopped cleanly, for good.")
-@click.option("-c", "--config", metavar="FILE", type=_PATH, help="tierd.toml.")
-@click.option("--set", "sets", metavar="KEY=VALUE", multiple=True, help="Any setting; may be repeated.")
+              help="Kafka log directory, which is only read; may be repeated.")  # fmt: skip
+@click.option("--remote", metavar="URL", required=True, help="Bucket URL: s3://BUCKET/PREFIX/ or file:DIR.")
+@click.option("--state", metavar="DIR", type=_PATH, required=True, help="Directory that stores the import's progress.")
+@click.option("--topic", "topics", metavar="PATTERN", multiple=True, help="Select matching topics; may be repeated.")
+@click.option("--active", is_flag=True, help="Include active segments, after Kafka's final clean shutdown.")
+@config_option
+@set_option
 @dry_run_option
 @json_option
 def import_logs(
@@ -72,15 +70,15 @@ def import_logs(
     every open transaction, are left for a later import. Running the command again, with the same or another replica,
     continues the import and adds records that the bucket lacks. The bucket must not have another owner.
 
-    Exit code 1: records are missing or cannot be imported; everything else is imported. Exit code 3: closed segments
-    are left for a later import. Exit code 5: the bucket is unavailable.
+    Exits with 1 if records are missing or cannot be imported (everything else is imported), with 3 if closed segments
+    are left for a later import, and with 5 if the bucket is unavailable.
     """
     settings = load(Options(config=config, state=state, remote=remote, sets=sets))
     if (settings.state_dir / REGISTRY).exists():
         raise StartRefused(f"{settings.state_dir} is the state directory of a daemon: use another --state")
     directories = tuple(path.absolute() for path in sources)
     require_directories(directories)
-    _check_outside(directories, settings)
+    _check_outside_sources(directories, settings)
     found = find_sources(directories, topics, replace(settings.topic_defaults, tiering=True), include_active=active)
     if dry_run:
         return _dry_run(settings, found, as_json=as_json)
@@ -89,7 +87,7 @@ def import_logs(
         extra = {"outcome": report.outcome.value, "detail": report.detail, "undeleted": report.undeleted}
         print_json(_document(settings, report, dry_run=False) | extra)
     else:
-        _show(report, "imported", report.detail)
+        _print_report(report, "imported", report.detail)
     if report.outcome in (Outcome.UNAVAILABLE, Outcome.LOST):
         return Exit.BUCKET_SILENT
     if report.errors or report.outcome is Outcome.FAILED:
@@ -97,7 +95,7 @@ def import_logs(
     return Exit.PINNED if report.deferred else Exit.DONE
 
 
-def _check_outside(directories: Sequence[Path], settings: Settings) -> None:
+def _check_outside_sources(directories: Sequence[Path], settings: Settings) -> None:
     """Kafka refuses to start if its log directory has a subdirectory that is not a partition."""
     assert settings.remote.url is not None
     location = parse_location(settings.remote.url)
@@ -122,10 +120,10 @@ def _import(settings: Settings, sources: Sources) -> ImportReport:
     clock, disk, state_dir = SystemClock(), PosixDisk(), settings.state_dir
     ring = load_ring(settings.remote.encryption.key_files, settings.remote.encryption.active)
     make_folder(disk, state_dir)
-    with alone_in(state_dir, "another import runs there"), verb_progress("import") as show:
+    with alone_in(state_dir, "another import is running"), verb_progress("import") as show:
 
-        def on_progress(now: VerbProgress) -> None:
-            show(asdict(now) | {"detail": ""})
+        def on_progress(progress: VerbProgress) -> None:
+            show(asdict(progress) | {"detail": ""})
 
         bucket = replace(_open_bucket(settings, clock), ring=ring)
         catalog = Catalog.open(state_dir / CATALOG)
@@ -158,14 +156,16 @@ def _dry_run(settings: Settings, sources: Sources, *, as_json: bool) -> int:
     else:
         for row in rows:
             if row["segments"]:
-                what = f"offsets {row['start']} to {row['stop'] - 1}, {row['segments']} segments, {size(row['bytes'])}"
-                click.echo(f"{row['topic']}-{row['partition']}: {what}")
-        _show(report, "would be imported", f"{sum(requests.values())} requests")
+                contents = (
+                    f"offsets {row['start']} to {row['stop'] - 1}, {row['segments']} segments, {size(row['bytes'])}"
+                )
+                click.echo(f"{row['topic']}-{row['partition']}: {contents}")
+        _print_report(report, "would be imported", f"{sum(requests.values())} requests")
     return Exit.FAILED if report.errors else Exit.DONE
 
 
 def _plan_row(name: TopicPartition, uploads: Sequence[Upload]) -> dict[str, Any]:
-    """`stop` is exclusive."""
+    """Return one row of `planned`. `stop` is exclusive."""
     return {
         "topic": name.topic,
         "partition": name.partition,
@@ -180,7 +180,7 @@ def _sorted(notices: Sequence[Notice]) -> list[Notice]:
     return sorted(notices, key=lambda notice: notice.name)
 
 
-def _rows(notices: Sequence[Notice], **fields: object) -> list[dict[str, object]]:
+def _notice_rows(notices: Sequence[Notice], **fields: object) -> list[dict[str, object]]:
     return [
         {"topic": notice.name.topic, "partition": notice.name.partition, "reason": notice.reason, **fields}
         for notice in _sorted(notices)
@@ -194,22 +194,22 @@ def _document(settings: Settings, report: ImportReport, *, dry_run: bool) -> dic
         "segments": report.segments,
         "bytes": report.size_bytes,
         "replaced": report.replaced,
-        "left": _rows(report.errors, failed=True) + _rows(report.deferred, failed=False),
-        "warnings": _rows(report.warnings),
+        "left": _notice_rows(report.errors, failed=True) + _notice_rows(report.deferred, failed=False),
+        "warnings": _notice_rows(report.warnings),
         "active_segments": report.active_segments,
         "active_bytes": report.active_bytes,
     }
 
 
-def _show(report: ImportReport, done: str, detail: str) -> None:
+def _print_report(report: ImportReport, done: str, detail: str) -> None:
     for label, notices in (("warning", report.warnings), ("left", report.errors), ("left", report.deferred)):
         for notice in _sorted(notices):
             click.echo(f"{label}: {notice.name}: {printable(notice.reason)}", err=True)
     if report.undeleted is not None:
         click.echo(f"warning: {printable(report.undeleted)}", err=True)
     if report.active_segments:
-        what = f"{report.active_segments} active segments, {size(report.active_bytes)}"
-        click.echo(f"not imported: {what}: use --active after Kafka's final shutdown", err=True)
+        contents = f"{report.active_segments} active segments, {size(report.active_bytes)}"
+        click.echo(f"not imported: {contents}: use --active after Kafka's final shutdown", err=True)
     replaced = f", {report.replaced} of them replacements" if report.replaced else ""
     more = f"; {printable(detail)}" if detail else ""
     click.echo(f"{done}: {report.segments} segments{replaced}, {size(report.size_bytes)}{more}")

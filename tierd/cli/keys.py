@@ -1,4 +1,4 @@
-"""`tierd keys`: makes keys, says which are in use, and moves segments from old ones to the active one."""
+"""`tierd keys list|add|rotate`: manages the keys that encrypt segments in the bucket."""
 
 import os
 from collections.abc import Mapping
@@ -19,12 +19,12 @@ from tierd.storage.disk import PosixDisk
 KEY_BITS = 3072
 
 
-@click.group("keys")
+@click.group("keys", epilog="Example: tierd keys list --data data")
 def keys() -> None:
-    """Manage the keys that segments in the bucket are encrypted under."""
+    """Manage the keys that encrypt segments in the bucket."""
 
 
-@keys.command("list")
+@keys.command("list", epilog="Example: tierd keys list --data data")
 @place_options
 @json_option
 def list_(config: Path | None, data: tuple[Path, ...], state: Path | None, as_json: bool) -> int:
@@ -35,67 +35,68 @@ def list_(config: Path | None, data: tuple[Path, ...], state: Path | None, as_js
         return 0
     width = max((len(row["id"]) for row in rows), default=0)
     for row in rows:
-        use = f"{row['segments']} segments, {size(row['bytes'])}"
-        what = "active" if row["active"] else "needed" if row["segments"] else _unused(row)
-        click.echo(f"{row['id']:{width}}  {what:10}  {use}  {row['file'] or 'no file'}")
+        usage = f"{row['segments']} segments, {size(row['bytes'])}"
+        label = "active" if row["active"] else "needed" if row["segments"] else _unused_label(row)
+        click.echo(f"{row['id']:{width}}  {label:10}  {usage}  {row['file'] or 'no file'}")
     return 0
 
 
-def _unused(row: Mapping[str, Any]) -> str:
+def _unused_label(row: Mapping[str, Any]) -> str:
     return "not needed" if row.get("complete", True) else "unknown"
 
 
-@keys.command("add")
+@keys.command("add", epilog="Example: tierd keys add key-2026.pem")
 @click.argument("file", type=click.Path(path_type=Path))
 @json_option
 def add(file: Path, as_json: bool) -> int:
-    """Make a new key: FILE gets the private half, which tierd needs, FILE.pub the public one.
+    """Generate an RSA key pair: the private key, which tierd needs, in FILE and the public key in FILE.pub.
 
-    Its id is FILE's name without the ending. Nothing is overwritten, and no setting is changed: it says which to set.
+    The key id is the name of FILE without its extension. Existing files are never overwritten. The command prints the
+    settings to add, but does not change them.
     """
     file = file.absolute()
     public = file.with_name(f"{file.name}.pub")
     if ":" in file.stem:
-        raise Usage(f"{file.stem!r}: a colon cannot be in a key's id")
+        raise Usage(f"{file.stem!r}: a key id must not contain a colon")
     key = rsa.generate_private_key(public_exponent=65537, key_size=KEY_BITS)
-    _write(file, key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()), 0o600)
-    _write(public, key.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo), 0o644)
+    _create_file(file, key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()), 0o600)
+    _create_file(public, key.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo), 0o644)
     if as_json:
         print_json({"id": file.stem, "file": str(file), "public": str(public)})
         return 0
     click.echo(f"key {file.stem}: {file}")
     click.echo(
-        "back it up apart from the bucket; then, in tierd.toml, beside the keys that are there:\n"
+        "back up the key outside the bucket, then add it to the existing keys in tierd.toml:\n"
         f'  [remote.encryption]\n  key.files = [..., "{file}"]\n  key.active = "{file.stem}"\n'
-        "start tierd again, and `tierd keys rotate` moves what is there to it",
+        "restart tierd, and run `tierd keys rotate` to switch existing segments to the new key",
         err=True,
     )
     return 0
 
 
-def _write(path: Path, pem: bytes, mode: int) -> None:
-    """A file that was not there before, for good. Raises Usage when there is one."""
+def _create_file(path: Path, pem: bytes, mode: int) -> None:
+    """Create the file durably. Raise UsageError if it exists."""
     try:
         os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode))
     except FileExistsError:
-        raise Usage(f"{path} is there already; a key that is overwritten is lost") from None
+        raise Usage(f"{path} already exists; choose another name, because an overwritten key is lost") from None
     disk = PosixDisk()
     disk.write_new(path, pem)
     disk.fsync_file(path)
     disk.fsync_dir(path.parent)
 
 
-@keys.command("rotate")
+@keys.command("rotate", epilog="Example: tierd keys rotate --data data")
 @place_options
 @dry_run_option
 @json_option
 def rotate(config: Path | None, data: tuple[Path, ...], state: Path | None, dry_run: bool, as_json: bool) -> int:
-    """Wrap the data keys of all encrypted segments under the active key, remote.encryption.key.active.
+    """Rewrap the data keys of all encrypted segments with the active key, remote.encryption.key.active.
 
-    Only manifests are written. It may be broken off and begun again: it goes on with what is left.
+    Only manifests are rewritten. After an interruption, run the command again to continue.
     """
     socket = settings_at(config, data, state).control_socket
     with verb_progress("rotate") as show:
         reply = ask(socket, "rotate keys", on_progress=show, dry_run=dry_run)
-    report("would get another key" if dry_run else "got another key", reply, as_json=as_json)
+    report("would be rewrapped" if dry_run else "rewrapped", reply, as_json=as_json)
     return reply.exit

@@ -1,6 +1,6 @@
-"""The command line: finds the verb, runs it, and turns its end into an exit code (tierd/base/exits.py).
+"""Top level of the command line: finds the command, runs it, and maps its outcome to an exit code.
 
-A verb is the module of its name (`-` as `_`) in this package, imported only when it is asked for.
+The module of a command is imported only when that command is used, which keeps startup fast.
 """
 
 import importlib
@@ -19,38 +19,44 @@ from tierd.cli.client import Refused
 
 VERBS = {
     "serve": "Run the daemon.",
-    "status": "Show where each partition's data lies.",
-    "why": "Say why a segment is not copied, or is still there.",
-    "copy": "Copy to the bucket all that may be copied now.",
-    "pause": "Hold all copies to the bucket; reads go on.",
-    "resume": "Go on copying after a pause.",
-    "evict": "Drop local segments that the bucket has.",
-    "sweep": "Delete from the bucket what nobody needs.",
-    "retention": "Show what retention will let go, and when.",
-    "cost": "Show how much the bucket is used, in money.",
-    "plan": "Say what tiering will cost, before it is switched on.",
-    "gaps": "Show or accept offsets that the bucket has lost.",
-    "verify": "Look whether the bucket still has what it should have.",
-    "rebuild": "Make the catalog again from the bucket.",
+    "status": "Show each partition's offsets and size in both tiers.",
+    "why": "Explain why a segment is not copied, evicted or deleted.",
+    "copy": "Copy eligible closed segments to the bucket now.",
+    "pause": "Pause copying to the bucket.",
+    "resume": "Resume copying to the bucket.",
+    "evict": "Delete local segments that are in the bucket.",
+    "sweep": "Delete orphaned objects and abandoned multipart uploads.",
+    "retention": "Preview what retention will delete, and when.",
+    "cost": "Show bucket usage and its cost.",
+    "plan": "Estimate the cost of tiering before enabling it.",
+    "gaps": "List or accept offsets that are missing from the bucket.",
+    "verify": "Check that the data in the bucket is complete and intact.",
+    "rebuild": "Rebuild the catalog from the bucket.",
     "relocate": "Switch to a complete copy of the archive at another URL.",
-    "archive": "Serve a bucket as it is, read-only.",
-    "restore": "Make the directories of an archive again from its bucket.",
-    "import": "Copy log directories of a Kafka into a bucket, without a broker.",
+    "archive": "Serve a bucket read-only.",
+    "restore": "Restore partition directories from a bucket.",
+    "import": "Copy Kafka log directories into a bucket, without a broker.",
     "assign-ids": "Give topic ids to partition directories that have none.",
-    "export-metadata": "Write what Kafka's remote log metadata needs to go on from a bucket.",
-    "keys": "Manage the keys that segments in the bucket are encrypted under.",
-    "users": "Manage users and their passwords.",
-    "config": "Check or show the settings, or have them read again.",
+    "export-metadata": "Write the metadata that Kafka needs to take over a bucket.",
+    "keys": "Manage the keys that encrypt segments in the bucket.",
+    "users": "Manage SASL users and their passwords.",
+    "config": "Check, show or reload the settings.",
     "dump": "Print the files of a data directory.",
-    "demo": "Show tiering at work, with a directory as the bucket.",
+    "demo": "Demonstrate tiering, with a directory as the bucket.",
 }
 
-MODULES = {"import": "import_logs"}
-"""Where the verb is a word of Python's own."""
+EXIT_CODES = {
+    Exit.DONE: "Success.",
+    Exit.FAILED: "Failure.",
+    Exit.USAGE: "Invalid arguments or settings.",
+    Exit.PINNED: "Some segments cannot be copied yet.",
+    Exit.REFUSED: "Refused to start: directory in use, wrong bucket, or bucket owned by another instance.",
+    Exit.BUCKET_SILENT: "The bucket is unavailable or not claimed.",
+}
 
 
 class VerbGroup(click.Group):
-    """Verbs by name, in the order of VERBS."""
+    """Loads each command from the function and module of its name, and lists them in the order of COMMANDS."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(VERBS)
@@ -58,38 +64,44 @@ class VerbGroup(click.Group):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name not in VERBS:
             return None
-        name = MODULES.get(cmd_name, cmd_name.replace("-", "_"))
+        name = "import_logs" if cmd_name == "import" else cmd_name.replace("-", "_")
         command = getattr(importlib.import_module(f"tierd.cli.{name}"), name)
         assert isinstance(command, click.Command)
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        with formatter.section("Verbs"):
+        with formatter.section("Commands"):
             formatter.write_dl(list(VERBS.items()))
+        with formatter.section("Exit codes"):
+            formatter.write_dl([(str(code.value), meaning) for code, meaning in EXIT_CODES.items()])
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         if args[0] not in VERBS:
             close = get_close_matches(args[0], VERBS, n=1)
-            meant = f"did you mean {close[0]}?" if close else f"there are {', '.join(VERBS)}"
-            ctx.fail(f"no verb {args[0]!r}; {meant}")
+            hint = f"did you mean {close[0]}?" if close else f"the commands are {', '.join(VERBS)}"
+            ctx.fail(f"unknown command {args[0]!r}; {hint}")
         return super().resolve_command(ctx, args)
 
 
-@click.command(cls=VerbGroup, no_args_is_help=False, context_settings={"help_option_names": ["-h", "--help"]})
+@click.command(
+    cls=VerbGroup,
+    no_args_is_help=False,
+    context_settings={"help_option_names": ["-h", "--help"]},
+    epilog="Example: tierd serve --data data --remote s3://my-bucket/logs/",
+)
 @click.version_option(__version__, message="tierd %(version)s")
 def group() -> None:
-    """tierd: Kafka-format logs on local disk, copied to an S3-compatible bucket and served from both.
-
-    Exit codes: 0 done, 1 failed, 2 wrong arguments, 3 something stays pinned, 4 start refused, 5 the bucket does
-    not answer.
-    """
+    """tierd stores Kafka-format logs on local disk, tiers them to an S3-compatible bucket, and serves both tiers."""
 
 
 def run(arguments: Sequence[str]) -> int:
-    """Run one verb; give the exit code. What went wrong is on stderr, in one line for wrong arguments; with --json on
-    stdout, too: {error, exit}."""
+    """Run one command and return its exit code.
+
+    Errors are printed to stderr, usage errors as a single line. With --json, they are also printed to stdout as {error,
+    exit}.
+    """
     try:
         code = group.main(args=list(arguments) or ["--help"], prog_name="tierd", standalone_mode=False)
         sys.stdout.flush()
@@ -98,33 +110,33 @@ def run(arguments: Sequence[str]) -> int:
         click.echo(error.ctx.get_help() if error.ctx is not None else str(error))
         return Exit.DONE
     except click.ClickException as error:
-        return _say(_one_line(error), Exit.USAGE, arguments)
+        return _print_error(_format_usage_error(error), Exit.USAGE, arguments)
     except click.exceptions.Exit as error:
         return error.exit_code
     except click.Abort:
-        return _say("tierd: interrupted", Exit.FAILED, arguments)
+        return _print_error("tierd: interrupted", Exit.FAILED, arguments)
     except Refused as error:
-        return _say(f"tierd: {error}", error.exit, arguments)
+        return _print_error(f"tierd: {error}", error.exit, arguments)
     except TierdError as error:
-        return _say(f"tierd: {error}", exit_of(error), arguments)
+        return _print_error(f"tierd: {error}", exit_of(error), arguments)
     except BrokenPipeError:
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # or the flush at exit fails again
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # or the flush at exit would fail again
         return Exit.FAILED
     except OSError as error:
-        return _say(f"tierd: {error}", Exit.FAILED, arguments)
+        return _print_error(f"tierd: {error}", Exit.FAILED, arguments)
 
 
-def _say(text: str, code: int, arguments: Sequence[str]) -> int:
+def _print_error(text: str, code: int, arguments: Sequence[str]) -> int:
     click.echo(text, err=True)
-    if "--json" in arguments and arguments[0] not in ("dump", "serve"):  # a dump is a line of JSON for each entry
+    if "--json" in arguments and arguments[0] not in ("dump", "serve"):  # dump prints JSON lines; serve has no --json
         click.echo(json.dumps({"error": text.removeprefix("tierd: "), "exit": int(code)}, indent=2))
     return code
 
 
-def _one_line(error: click.ClickException) -> str:
+def _format_usage_error(error: click.ClickException) -> str:
     context = error.ctx if isinstance(error, click.UsageError) else None
     path = context.command_path if context else "tierd"
     text = error.format_message().removesuffix(".")
     if isinstance(error, click.NoSuchOption) and path == "tierd":
-        text += "; options follow the verb"
+        text += "; options go after the command"
     return f"{path}: {text} (see `{path} --help`)".replace("\n", " ")

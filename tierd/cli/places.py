@@ -1,4 +1,4 @@
-"""Options by which every verb finds a daemon and its files."""
+"""Options that several commands share, and the settings that they select."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -10,28 +10,28 @@ from tierd.base.errors import Usage
 from tierd.config.load import Options, load
 from tierd.config.model import Settings
 
-Verb = Callable[..., Any]
 PLACE = click.Path(path_type=Path, readable=False)
-"""Whoever opens it says when that fails: click would ask access(2), which knows nothing of capabilities."""
+"""Readability is checked on open: click would use access(2), which ignores capabilities."""
+
+config_option = click.option("-c", "--config", metavar="FILE", type=PLACE, help="Configuration file (tierd.toml).")
+data_option = click.option("--data", metavar="DIR", type=PLACE, multiple=True, help="Data directory; may be repeated.")
+state_option = click.option("--state", metavar="DIR", type=PLACE, help="State directory. Default: <data>.tierd.")
+set_option = click.option("--set", "sets", metavar="KEY=VALUE", multiple=True, help="Set any setting; may be repeated.")
+remote_option = click.option("--remote", metavar="URL", help="Bucket URL: s3://BUCKET/PREFIX/ or file:DIR.")
+listen_option = click.option("--listen", metavar="HOST:PORT", help="Address for Kafka clients; port 0 picks any.")
+advertise_option = click.option("--advertise", metavar="HOST:PORT", help="Address advertised to clients, if different.")
+json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
+dry_run_option = click.option("--dry-run", is_flag=True, help="Show what would be done, without changing anything.")
 
 
-def place_options(verb: Verb) -> Verb:
-    """--data, --state and -c; the verb gets them as `data`, `state` and `config`."""
-    for option in (
-        click.option("--state", metavar="DIR", type=PLACE, help="State directory; by default <data>.tierd."),
-        click.option("--data", metavar="DIR", type=PLACE, multiple=True, help="Data directory; may be repeated."),
-        click.option("-c", "--config", metavar="FILE", type=PLACE, help="tierd.toml."),
-    ):
-        verb = option(verb)
-    return verb
-
-
-json_option = click.option("--json", "as_json", is_flag=True, help="JSON on stdout.")
-dry_run_option = click.option("--dry-run", is_flag=True, help="Only say what would be done, with bytes.")
+def place_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add -c, --data and --state, which locate a daemon and its files."""
+    return config_option(data_option(state_option(command)))
 
 
 def settings_at(config: Path | None, data: tuple[Path, ...], state: Path | None) -> Settings:
-    """Raises SettingsError when no place is named."""
+    """Load the settings for the location options. Raise SettingsError if none of them was given."""
+    return load(Options(config=config, data=data, state=state))
     return load(Options(config=config, data=data, state=state))
 
 

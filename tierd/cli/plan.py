@@ -1,4 +1,4 @@
-"""`tierd plan`: what tiering will cost, before it is switched on; for tierd's data directories, or any Kafka's."""
+"""`tierd plan`: estimates the cost of tiering the data directories of tierd or Kafka."""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
@@ -10,7 +10,7 @@ import click
 
 from tierd.base.errors import Usage
 from tierd.cli.arguments import Bytes
-from tierd.cli.places import json_option
+from tierd.cli.places import json_option, place_options, set_option
 from tierd.cli.screen import money, print_json, size
 from tierd.config.load import Options, load
 from tierd.config.model import Settings
@@ -21,21 +21,19 @@ from tierd.daemon.offline.state_reader import data_dirs_of, read_registry, requi
 from tierd.storage import names
 from tierd.tiering.forecast import Assumed, Found, forecast
 
-_BESIDE = (names.Suffix.INDEX, names.Suffix.TIME_INDEX, names.Suffix.TXN_INDEX, names.Suffix.SNAPSHOT)
+_INDEX_SUFFIXES = (names.Suffix.INDEX, names.Suffix.TIME_INDEX, names.Suffix.TXN_INDEX, names.Suffix.SNAPSHOT)
 
 
-@click.command("plan")
+@click.command("plan", epilog="Example: tierd plan --data kafka-logs --per-day 50GiB")
+@place_options
+@set_option
 @click.option(
-    "--data", metavar="DIR", type=click.Path(path_type=Path), multiple=True, help="Data directory, of tierd or Kafka."
+    "--rate", metavar="SIZE", type=Bytes(1), default=100 * MIB, help="Upload rate per second. Default: 100MiB."
 )
 @click.option(
-    "--state", metavar="DIR", type=click.Path(path_type=Path), help="State directory; by default <data>.tierd."
+    "--per-day", metavar="SIZE", type=Bytes(), help="Bytes produced per day. Default: from the existing logs."
 )
-@click.option("-c", "--config", metavar="FILE", type=click.Path(path_type=Path), help="tierd.toml.")
-@click.option("--set", "sets", metavar="KEY=VALUE", multiple=True, help="Any setting; may be repeated.")
-@click.option("--rate", metavar="SIZE", type=Bytes(1), default=100 * MIB, help="Bytes uploaded a second; 100MiB.")
-@click.option("--per-day", metavar="SIZE", type=Bytes(), help="Bytes appended a day; by default as it was.")
-@click.option("--read-per-day", metavar="SIZE", type=Bytes(), default=0, help="Bytes read from the bucket a day; 0.")
+@click.option("--read-per-day", metavar="SIZE", type=Bytes(), default=0, help="Remote reads per day. Default: 0.")
 @json_option
 def plan(
     data: tuple[Path, ...],
@@ -47,69 +45,70 @@ def plan(
     read_per_day: int,
     as_json: bool,
 ) -> int:
-    """Show what copying all closed segments to a bucket takes, and what it costs a month from then on.
+    """Estimate the time and cost of uploading all closed segments, and the monthly cost from then on.
 
-    The directories are only read; no bucket is asked. Prices are those of the settings (prices.*).
+    --data may name the log directories of tierd or of Kafka. They are only read, and no bucket is accessed. Prices come
+    from the prices.* settings.
     """
     settings = load(Options(config=config, data=data, state=state, sets=sets))
-    found = list(_found(settings))
-    if not found:
-        raise Usage(f"{', '.join(map(str, settings.data_dirs)) or 'nowhere'}: there is no partition to copy")
-    assumed = Assumed(rate_bytes_s=rate, bytes_per_day=per_day, read_per_day=read_per_day)
-    document = forecast(settings.prices, settings.remote, found, assumed)
+    partitions = list(_tiered_partitions(settings))
+    if not partitions:
+        raise Usage(f"no partitions to copy in {', '.join(map(str, settings.data_dirs)) or 'any data directory'}")
+    assumptions = Assumed(rate_bytes_s=rate, bytes_per_day=per_day, read_per_day=read_per_day)
+    document = forecast(settings.prices, settings.remote, partitions, assumptions)
     if as_json:
         print_json(document)
     else:
-        for line in _lines(document):
+        for line in _format_forecast(document):
             click.echo(line)
     return 0
 
 
-def _found(settings: Settings) -> Iterator[Found]:
-    """Partitions that would be tiered."""
+def _tiered_partitions(settings: Settings) -> Iterator[Found]:
+    """Yield the partitions that would be tiered."""
     require_directories(data_dirs_of(settings))
     topics, _ = read_registry(settings.state_dir / REGISTRY)
-    known = {row.name: row for row in topics}
-    layers = replace(settings.topic_defaults, tiering=True)
+    registered = {row.name: row for row in topics}
+    defaults = replace(settings.topic_defaults, tiering=True)
     for path in data_dirs_of(settings):
-        for tp, local in scan_data_directory(path):
-            row = known.get(tp.topic)
+        for name, local in scan_data_directory(path):
+            row = registered.get(name.topic)
             adopted = row is None or row.adopted
-            limits = layers.resolve(tp.topic, row.config if row else {}, adopted=adopted)
-            if tp.topic in LOCAL_ONLY_TOPICS or not limits.remote_storage_enable:
+            limits = defaults.resolve(name.topic, row.config if row else {}, adopted=adopted)
+            if name.topic in LOCAL_ONLY_TOPICS or not limits.remote_storage_enable:
                 continue
             *closed, active = local.segments
             yield Found(
-                topic=tp.topic,
-                closed=tuple((one.size_bytes, one.append_ms) for one in closed),
-                index_bytes=sum(_beside(one.files.path(), one.base) for one in closed),
+                topic=name.topic,
+                closed=tuple((segment.size_bytes, segment.append_ms) for segment in closed),
+                index_bytes=sum(_index_bytes(segment.files.path(), segment.base) for segment in closed),
                 active_bytes=active.size_bytes,
                 settings=limits,
                 adopted=adopted,
             )
 
 
-def _beside(log: Path, base: int) -> int:
-    """Bytes of the files that go with a segment."""
-    files = (log.with_name(names.segment_file(base, suffix)) for suffix in _BESIDE)
+def _index_bytes(log: Path, base: int) -> int:
+    """Return the size of a segment's index and snapshot files."""
+    files = (log.with_name(names.segment_file(base, suffix)) for suffix in _INDEX_SUFFIXES)
     return sum(file.stat().st_size for file in files if file.exists())
 
 
-def _lines(document: Mapping[str, Any]) -> Iterator[str]:
+def _format_forecast(document: Mapping[str, Any]) -> Iterator[str]:
     currency = document["currency"]
-    yield f"money in {currency}, storage class {document['storage_class']}, nothing compressed"
+    yield f"costs in {currency}, storage class {document['storage_class']}, without compression"
     for topic in document["topics"]:
         upload = topic["upload"]
         yield (
             f"{topic['topic']}: {topic['partitions']} partitions, {topic['segments']} closed segments,"
             f" {size(topic['stored_bytes'])}: {sum(upload['requests'].values()):,} requests, {money(upload['cost'])};"
-            f" {_coming(topic)}"
+            f" {_format_growth(topic)}"
         )
     upload = document["upload"]
     yield (
         f"first upload: {upload['segments']} segments, {size(upload['bytes'])},"
         f" {sum(upload['requests'].values()):,} requests: {money(upload['cost'])};"
-        f" {timedelta(seconds=upload['seconds'])} at {size(document['rate_bytes_s'])} a second"
+        f" {timedelta(seconds=upload['seconds'])} at {size(document['rate_bytes_s'])} per second"
     )
     for month in document["months"]:
         yield (
@@ -119,10 +118,10 @@ def _lines(document: Mapping[str, Any]) -> Iterator[str]:
         )
 
 
-def _coming(topic: Mapping[str, Any]) -> str:
+def _format_growth(topic: Mapping[str, Any]) -> str:
     if topic["bytes_per_day"] is None:
-        return "how much comes is not known: say --per-day"
+        return "the write rate is unknown: pass --per-day"
     return (
-        f"{size(topic['bytes_per_day'])} a day, {topic['segments_per_month']:,} segments a month,"
-        f" {sum(topic['per_month']['requests'].values()):,} requests: {money(topic['per_month']['cost'])}"
+        f"{size(topic['bytes_per_day'])} per day, {topic['segments_per_month']:,} segments per month, "
+        f"{sum(topic['per_month']['requests'].values()):,} requests: {money(topic['per_month']['cost'])}"
     )

@@ -1,4 +1,4 @@
-"""How status and sweep say that the bucket refuses a delete."""
+"""Formatting of deletes that the bucket refused, for `tierd status` and `tierd sweep`."""
 
 from collections.abc import Mapping
 from datetime import UTC, datetime
@@ -7,15 +7,17 @@ from typing import Any
 from tierd.cli.screen import size
 
 
-def refused_line(one: Mapping[str, Any]) -> str:
-    """*one* as in the JSON of both."""
-    what = f"{one['where']}: delete refused: {one['objects']}, {size(one['bytes'])}"
-    return f"{what}: {one['why']}{locked(one['until_ms'])}; tried again {_when(one['again_ms'])}"
+def refused_line(refusal: Mapping[str, Any]) -> str:
+    """Format one entry of `delete_refused`."""
+    summary = f"{refusal['where']}: delete refused: {refusal['objects']}, {size(refusal['bytes'])}"
+    return (
+        f"{summary}: {refusal['why']}{locked(refusal['until_ms'])}; next attempt at {_format_time(refusal['again_ms'])}"
+    )
 
 
 def locked(until_ms: int | None) -> str:
-    return "" if until_ms is None else f", locked until {_when(until_ms)}"
+    return "" if until_ms is None else f", locked until {_format_time(until_ms)}"
 
 
-def _when(ms: int) -> str:
+def _format_time(ms: int) -> str:
     return datetime.fromtimestamp(ms / 1000, UTC).isoformat(timespec="seconds").removesuffix("+00:00") + "Z"

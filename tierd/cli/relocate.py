@@ -12,7 +12,7 @@ from tierd.base.exits import Exit
 from tierd.base.ids import Uuid
 from tierd.broker.registry import Registry
 from tierd.cli.alone import alone_in
-from tierd.cli.places import dry_run_option, json_option, place_options
+from tierd.cli.places import dry_run_option, json_option, place_options, set_option
 from tierd.cli.screen import print_json, size
 from tierd.config.load import Options, load
 from tierd.config.model import Settings
@@ -29,10 +29,10 @@ from tierd.tiering.relocation import check_copy
 _MAX_LISTED_PROBLEMS = 1000
 
 
-@click.command("relocate")
+@click.command("relocate", epilog="Example: tierd relocate --data data --remote s3://new-bucket/logs/")
 @place_options
-@click.option("--remote", metavar="URL", help="The copy: s3://BUCKET/PREFIX/ or file:DIR. Default: remote.url of -c.")
-@click.option("--set", "sets", metavar="KEY=VALUE", multiple=True, help="Any setting; may be repeated.")
+@click.option("--remote", metavar="URL", help="URL of the copy. Default: remote.url in the configuration file.")
+@set_option
 @dry_run_option
 @json_option
 def relocate(
@@ -50,7 +50,7 @@ def relocate(
     is modified. A new URL without an endpoint uses the stored endpoint, region and CA bundle. Otherwise they are
     replaced by those given here.
 
-    Exit code 1 if the copy is incomplete, 4 if it is another archive or tierd is running.
+    Exits with 1 if the copy is incomplete, and with 4 if it is another archive or tierd is running.
     """
     settings = load(Options(config=config, data=data, state=state, remote=remote, sets=sets))
     if (url := settings.remote.url) is None:
@@ -62,13 +62,13 @@ def relocate(
         alone_in(settings.state_dir, "tierd is running: stop it first"),
         closing(Registry.open(settings.state_dir / REGISTRY)) as registry,
     ):
-        result = _check(settings, url, registry) | {"dry_run": dry_run}
+        result = _check_new_bucket(settings, url, registry) | {"dry_run": dry_run}
         if result["complete"] and not dry_run:
             remote_binding.record_remote(registry, settings.remote, claimed=True)
     if as_json:
         print_json(result)
     else:
-        _show(result)
+        _print_report(result)
     return Exit.DONE if result["complete"] else Exit.FAILED
 
 
@@ -82,7 +82,7 @@ def _on_same_server(settings: Settings) -> Settings:
     return settings.model_copy(update={"remote": stored.model_copy(update={"url": url})})
 
 
-def _check(settings: Settings, url: str, registry: Registry) -> dict[str, Any]:
+def _check_new_bucket(settings: Settings, url: str, registry: Registry) -> dict[str, Any]:
     state_dir, old_url = settings.state_dir, stored_remote(registry)
     if old_url is None:
         raise Usage(f"{state_dir} has no bucket yet: start tierd with --remote {url}")
@@ -96,7 +96,7 @@ def _check(settings: Settings, url: str, registry: Registry) -> dict[str, Any]:
         if known is None and archive_id(registry) is not None:
             raise StartRefused(f"the catalog in {state_dir} has not been loaded yet: run `tierd rebuild` first")
         if known is None:
-            raise Usage(f"{state_dir} knows no archive id for {old_url}: there is nothing to relocate")
+            raise Usage(f"{state_dir} has no archive id for {old_url}: there is nothing to relocate")
         bucket = open_store(url, settings.remote, disk=PosixDisk(), clock=SystemClock())
         stack.callback(bucket.store.close)
         report = check_copy(bucket, Uuid.parse(known), catalogs, is_owner=is_owner)
@@ -113,7 +113,7 @@ def _check(settings: Settings, url: str, registry: Registry) -> dict[str, Any]:
     }
 
 
-def _show(result: dict[str, Any]) -> None:
+def _print_report(result: dict[str, Any]) -> None:
     for problem in result["problems"]:
         click.echo(printable(problem), err=True)
     if not result["complete"]:
@@ -123,6 +123,6 @@ def _show(result: dict[str, Any]) -> None:
             err=True,
         )
         return
-    done = "would be relocated" if result["dry_run"] else "relocated"
+    label = "would be relocated" if result["dry_run"] else "relocated"
     contents = f"{result['partitions']} partitions, {result['segments']} segments, {size(result['bytes'])}"
-    click.echo(f"{done} from {result['old_url']} to {result['url']}: {contents}")
+    click.echo(f"{label} from {result['old_url']} to {result['url']}: {contents}")

@@ -1,4 +1,4 @@
-"""`tierd restore`: the partition directories of an archive, made again from its bucket. Nothing is written there."""
+"""`tierd restore`: recreates partition directories from a bucket, which is only read."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, replace
@@ -8,9 +8,9 @@ from typing import Any
 import click
 
 from tierd.base.clock import SystemClock
-from tierd.base.errors import StartRefused, Usage
+from tierd.base.errors import StartRefused
 from tierd.base.exits import Exit
-from tierd.cli.places import dry_run_option, json_option
+from tierd.cli.places import config_option, dry_run_option, json_option, remote_option, require_bucket_url, set_option
 from tierd.cli.restore_bounds import asked_for, bounds_of, cautions, check_ids
 from tierd.cli.restore_groups import group_facts, in_words, offsets_topic, write_groups
 from tierd.cli.restore_kafka import FORMATTED, check_formatted, write_bootstrap
@@ -37,24 +37,24 @@ from tierd.tiering.restore.thaw import TIERS
 from tierd.tiering.verify.coverage import COMPACTED
 
 _THREADS = 4
-_NOBODYS = frozenset({names.LOCK, "lost+found"})
+_IGNORED_FILES = frozenset({names.LOCK, "lost+found"})
 _PATH = click.Path(path_type=Path)
 
 
-@click.command("restore")
-@click.option("--remote", metavar="URL", help="The bucket: s3://BUCKET/PREFIX/ or file:DIR. It is only read.")
-@click.option("--to", metavar="DIR", type=_PATH, required=True, help="An empty place, to become a data directory.")
-@click.option("--topic", "topics", metavar="NAME", multiple=True, help="Only this topic; may be repeated.")
-@click.option("--until", metavar="TIME", help="End each partition before what is of TIME or later (ISO 8601, or ms).")
-@click.option("--offsets", metavar="FILE", type=_PATH, help="End partitions at the offsets that this JSON file says.")
-@click.option("--keep-ids", is_flag=True, help="Topics keep their ids; refused where the bucket has later offsets.")
-@click.option("--kafka", is_flag=True, help="DIR was just formatted by Kafka, which is to start on what comes there.")
-@click.option("--thaw", is_flag=True, help="Restore nothing: ask for readable copies of what the bucket has archived.")
-@click.option("--thaw-days", metavar="N", type=click.IntRange(1), default=7, help="So long these stay; by default 7.")
-@click.option("--thaw-tier", type=click.Choice(TIERS), default=TIERS[0], help="How fast, at which price.")
-@click.option("--state", metavar="DIR", type=_PATH, help="Its state directory; by default <DIR>.tierd.")
-@click.option("-c", "--config", metavar="FILE", type=_PATH, help="tierd.toml.")
-@click.option("--set", "sets", metavar="KEY=VALUE", multiple=True, help="Any setting; may be repeated.")
+@click.command("restore", epilog="Example: tierd restore --remote s3://my-bucket/logs/ --to restored")
+@remote_option
+@click.option("--to", metavar="DIR", type=_PATH, required=True, help="Empty directory to restore into.")
+@click.option("--topic", "topics", metavar="NAME", multiple=True, help="Select only this topic; may be repeated.")
+@click.option("--until", metavar="TIME", help="Restore only records before TIME (ISO 8601 or epoch milliseconds).")
+@click.option("--offsets", metavar="FILE", type=_PATH, help="End partitions at the offsets in this JSON file.")
+@click.option("--keep-ids", is_flag=True, help="Keep the topic ids; refused if the bucket has later offsets.")
+@click.option("--kafka", is_flag=True, help="Restore into a freshly formatted Kafka log directory.")
+@click.option("--thaw", is_flag=True, help="Only request readable copies of objects in Glacier.")
+@click.option("--thaw-days", metavar="N", type=click.IntRange(1), default=7, help="Days to keep them. Default: 7.")
+@click.option("--thaw-tier", type=click.Choice(TIERS), default=TIERS[0], help="Glacier retrieval tier.")
+@click.option("--state", metavar="DIR", type=_PATH, help="State directory. Default: <to>.tierd.")
+@config_option
+@set_option
 @dry_run_option
 @json_option
 def restore(
@@ -74,128 +74,128 @@ def restore(
     dry_run: bool,
     as_json: bool,
 ) -> int:
-    """Make the partition directories of an archive again, bit for bit, as a clean stop leaves them.
+    """Restore partition directories from a bucket, byte for byte, as a clean shutdown would leave them.
 
-    With --until a partition ends before the first batch of which a record has that time or a later one, with --offsets
-    where the file says; lower where a transaction would be torn, in any of the partitions. Offsets of consumer groups
-    come along, not behind the ends.
+    With --until, a partition ends before the first batch that has a record of that time or later. With --offsets, it
+    ends at the given offset. Either end is lowered if it would split a transaction in any partition. Consumer group
+    offsets are restored too, limited to the new log end offsets.
 
-    With --kafka the topics get into the bootstrap.checkpoint of a data directory that kafka-storage.sh has formatted
-    for a broker that is a controller, too, and has not started on. Topics without limits of their own keep everything.
+    With --kafka, the topics are added to the bootstrap.checkpoint of a directory that kafka-storage.sh has formatted
+    for a combined broker and controller that has never started. Topics without their own retention keep everything.
 
-    With --thaw nothing is restored: what lies in Glacier is asked for, and how long that takes is said.
+    With --thaw, nothing is restored. Objects in Glacier are requested from S3, and the expected wait is printed.
 
-    Every segment is checked before it gets its name: sizes, CRC-32Cs, each batch, the indexes. One that was cut off
-    goes on when the same command is given again. The topics get new ids, for what is restored is another log from now
-    on, unless --keep-ids is given: the bucket's owner must be gone then. Exit code 1 when the bucket lacks offsets that
-    it should have; all the others are restored.
+    Each segment is verified before it is put in place: sizes, CRC-32Cs, every batch, and the indexes. To continue an
+    interrupted restore, repeat the command. Restored topics are separate logs and get new ids. Use --keep-ids only if
+    the owner of the bucket is permanently gone.
+
+    Exits with 1 if offsets are missing from the bucket; everything else is restored.
     """
     settings = load(Options(config=config, data=(to,), state=state, remote=remote, sets=sets))
     if thaw:
         return thaw_bucket(settings, topics, days=thaw_days, tier=thaw_tier, dry_run=dry_run, as_json=as_json)
-    if settings.remote.url is None:
-        raise Usage("say which bucket: --remote URL")
-    asked = asked_for(settings.remote.url, topics, until, offsets, keep_ids=keep_ids, kafka=kafka)
-    begun = _begun(settings, settings.data_dirs[0], asked)
-    with survey(settings, settings.remote.url) as found:
-        plan = _cut(make_plan(found, topics), found.bucket, begun)
-        check_ids(plan, begun)
-        for line in cautions(plan, asked):
+    url = require_bucket_url(settings)
+    request = asked_for(url, topics, until, offsets, keep_ids=keep_ids, kafka=kafka)
+    job = _open_journal(settings, settings.data_dirs[0], request)
+    with survey(settings, url) as bucket_survey:
+        plan = _apply_bounds(make_plan(bucket_survey, topics), bucket_survey.bucket, job)
+        check_ids(plan, job)
+        for line in cautions(plan, request):
             click.echo(line, err=True)
         for name in plan.without_topic_file:
-            what = "its settings and its partitions without archived records are not restored"
-            click.echo(f"topic {name}: WARNING: the bucket has no topic file; {what}", err=True)
-        begun = begun.with_ids(one.topic.topic_id for one in plan.topics)
-        groups = _groups(found.bucket, plan, begun)
+            effect = "its settings and its partitions without archived records are not restored"
+            click.echo(f"topic {name}: WARNING: the bucket has no topic file; {effect}", err=True)
+        job = job.with_ids(planned.topic.topic_id for planned in plan.topics)
+        groups = _group_offsets(bucket_survey.bucket, plan, job)
         if dry_run:
-            _show_plan(plan, groups, as_json=as_json)
+            _print_plan(plan, groups, as_json=as_json)
             return Exit.DONE
-        restored = _restored(settings, found.bucket, plan, groups, begun)
+        restored = _restore(settings, bucket_survey.bucket, plan, groups, job)
     if as_json:
-        print_json(_document(plan, groups, [_facts(one) for one in restored], dry_run=False))
+        print_json(_document(plan, groups, [_restored_row(partition) for partition in restored], dry_run=False))
     else:
-        _show(plan, groups, restored, settings.data_dirs[0])
+        _print_report(plan, groups, restored, settings.data_dirs[0])
         if not keep_ids:
-            click.echo("its topics have new ids: from now on it is another log than the bucket's")
-    lacking = any(not lost.accepted for one in restored for lost in one.lost)
-    return Exit.FAILED if lacking or plan.unreadable else Exit.DONE
+            click.echo("the restored topics have new ids: they are separate logs from those in the bucket")
+    has_gaps = any(not lost.accepted for partition in restored for lost in partition.lost)
+    return Exit.FAILED if has_gaps or plan.unreadable else Exit.DONE
 
 
-def _cut(plan: Plan, bucket: Bucket, begun: Journal) -> Plan:
-    """*plan* with the ends that were asked for."""
-    if not begun.asked.cuts:
+def _apply_bounds(plan: Plan, bucket: Bucket, job: Journal) -> Plan:
+    """Return *plan* with the end offsets that --until or --offsets selects."""
+    if not job.asked.cuts:
         return plan
-    bounds = bounds_of(plan, begun)
+    bounds = bounds_of(plan, job)
     with verb_progress("restore") as show:
-        cutting = Cutting(bucket, _THREADS, _shown(show))
-        return plan.ending(cutting.run(plan.partitions, bounds, settled=bool(begun.ends)))
+        cutting = Cutting(bucket, _THREADS, _progress_callback(show))
+        return plan.ending(cutting.run(plan.partitions, bounds, settled=bool(job.ends)))
 
 
-def _groups(bucket: Bucket, plan: Plan, begun: Journal) -> Clamped | None:
-    """What groups have committed; None when nobody has kept that of any topic of the plan."""
-    file = find_groups(bucket, begun.asked.until_ms)
+def _group_offsets(bucket: Bucket, plan: Plan, job: Journal) -> Clamped | None:
+    """Return the consumer group offsets to restore, or None if the bucket has none for the planned topics."""
+    file = find_groups(bucket, job.asked.until_ms)
     if file is None:
         return None
-    found = clamp(file, plan, begun.ids, SystemClock().now_ms())
-    return found if found.groups else None
+    clamped = clamp(file, plan, job.ids, SystemClock().now_ms())
+    return clamped if clamped.groups else None
 
 
-def _begun(settings: Settings, to: Path, asked: Asked) -> Journal:
-    """The restore that is under way there, or a new one. Raises StartRefused where something else is."""
+def _open_journal(settings: Settings, to: Path, asked: Asked) -> Journal:
+    """Return the journal of an interrupted restore, or a new one. Raise StartRefused if the target is in use."""
     file = settings.state_dir / RESTORE
-    kept = journal.load(file)
-    there = {path.name for path in to.iterdir()} if to.exists() else set()
+    saved = journal.load(file)
+    entries = {path.name for path in to.iterdir()} if to.exists() else set()
     if asked.kafka:
         check_formatted(to)
-        there -= FORMATTED
-    if kept is None:
+        entries -= FORMATTED
+    if saved is None:
         if (settings.state_dir / REGISTRY).exists():
-            raise StartRefused(f"{settings.state_dir} is a tierd's state directory: say another --to or --state")
-        if there - _NOBODYS:
-            raise StartRefused(f"{to} is not empty: restore to another place")
+            raise StartRefused(f"{settings.state_dir} is the state directory of a daemon: use another --to or --state")
+        if entries - _IGNORED_FILES:
+            raise StartRefused(f"{to} is not empty: restore to another directory")
         return Journal(asked=asked)
-    if kept.asked != asked:
-        what = f"a restore of {kept.asked}, has begun in {to}"
-        raise StartRefused(f"{what}: give the same command, or remove {to} and {file}")
-    if names.META_PROPERTIES in there:
-        raise StartRefused(f"a broker has used {to} before its restore was whole: restore to another place")
-    return kept
+    if saved.asked != asked:
+        conflict = f"another restore was started in {to} ({saved.asked})"
+        raise StartRefused(f"{conflict}: repeat that command, or remove {to} and {file}")
+    if names.META_PROPERTIES in entries:
+        raise StartRefused(f"a broker used {to} before its restore was complete: restore to another directory")
+    return saved
 
 
-def _restored(settings: Settings, bucket: Bucket, plan: Plan, groups: Clamped | None, begun: Journal) -> list[Restored]:
+def _restore(settings: Settings, bucket: Bucket, plan: Plan, groups: Clamped | None, job: Journal) -> list[Restored]:
     disk, to, file = PosixDisk(), settings.data_dirs[0], settings.state_dir / RESTORE
     make_folder(disk, to)
     make_folder(disk, settings.state_dir)
     lock = DirectoryLock(to)
     try:
-        if begun.asked.cuts:
-            begun = replace(begun, ends=plan.ends)
-        journal.keep(disk, file, begun)
-        offsets = None if groups is None else offsets_topic(settings, begun)
-        beside = {} if groups is None or offsets is None else write_groups(disk, to, offsets, groups)
+        if job.asked.cuts:
+            job = replace(job, ends=plan.ends)
+        journal.keep(disk, file, job)
+        offsets = None if groups is None else offsets_topic(settings, job)
+        group_log_ends = {} if groups is None or offsets is None else write_groups(disk, to, offsets, groups)
         with verb_progress("restore") as show:
-            made = Restore(bucket, disk, to, plan, begun, _THREADS, _shown(show), beside).run()
-        if begun.asked.kafka:
-            write_bootstrap(disk, to, plan, begun, offsets)
+            restored = Restore(bucket, disk, to, plan, job, _THREADS, _progress_callback(show), group_log_ends).run()
+        if job.asked.kafka:
+            write_bootstrap(disk, to, plan, job, offsets)
         else:
-            register(settings.state_dir / REGISTRY, plan, begun, offsets)
+            register(settings.state_dir / REGISTRY, plan, job, offsets)
         disk.unlink(file)
         disk.fsync_dir(settings.state_dir)
-        if begun.asked.kafka and not any(settings.state_dir.iterdir()):
+        if job.asked.kafka and not any(settings.state_dir.iterdir()):
             disk.rmdir(settings.state_dir)
-        return made
+        return restored
     finally:
         lock.release()
 
 
-def _shown(show: Callable[[Mapping[str, Any]], None]) -> Callable[[Progress], None]:
-    return lambda now: show(asdict(now))
+def _progress_callback(show: Callable[[Mapping[str, Any]], None]) -> Callable[[Progress], None]:
+    return lambda progress: show(asdict(progress))
 
 
 def _document(
     plan: Plan, groups: Clamped | None, partitions: Sequence[Mapping[str, Any]], *, dry_run: bool
 ) -> dict[str, Any]:
-    """What --json prints; ends are exclusive."""
+    """Return the --json document. End offsets are exclusive."""
     return {
         "url": plan.url,
         "dry_run": dry_run,
@@ -205,54 +205,58 @@ def _document(
     }
 
 
-def _planned(one: PartitionPlan) -> dict[str, Any]:
+def _planned_row(partition: PartitionPlan) -> dict[str, Any]:
     return {
-        "topic": one.name.topic,
-        "source_id": str(one.source.topic_id),
-        "partition": one.name.partition,
-        "log_start": one.log_start,
-        "log_end": one.log_end,
-        "source_end": one.source_end,
-        "torn": one.torn,
-        "segments": len(one.segments),
-        "bytes": one.size_bytes,
-        "missing": one.missing,
+        "topic": partition.name.topic,
+        "source_id": str(partition.source.topic_id),
+        "partition": partition.name.partition,
+        "log_start": partition.log_start,
+        "log_end": partition.log_end,
+        "source_end": partition.source_end,
+        "torn": partition.torn,
+        "segments": len(partition.segments),
+        "bytes": partition.size_bytes,
+        "missing": partition.missing,
     }
 
 
-def _facts(one: Restored) -> dict[str, Any]:
-    offsets = {"log_start": one.log_start, "log_end": one.log_end}
-    warnings = [{"start": found.start, "stop": found.stop, "reason": found.reason} for found in one.warnings]
-    missing = {"lost": [asdict(lost) for lost in one.lost], "warnings": warnings}
-    return _planned(one.plan) | offsets | {"topic_id": str(one.topic_id)} | missing
+def _restored_row(restored: Restored) -> dict[str, Any]:
+    offsets = {"log_start": restored.log_start, "log_end": restored.log_end}
+    warnings = [
+        {"start": warning.start, "stop": warning.stop, "reason": warning.reason} for warning in restored.warnings
+    ]
+    missing = {"lost": [asdict(lost) for lost in restored.lost], "warnings": warnings}
+    return _planned_row(restored.plan) | offsets | {"topic_id": str(restored.topic_id)} | missing
 
 
-def _show_plan(plan: Plan, groups: Clamped | None, *, as_json: bool) -> None:
+def _print_plan(plan: Plan, groups: Clamped | None, *, as_json: bool) -> None:
     if as_json:
-        print_json(_document(plan, groups, [_planned(one) for one in plan.partitions], dry_run=True))
+        print_json(_document(plan, groups, [_planned_row(partition) for partition in plan.partitions], dry_run=True))
         return
-    for one in plan.partitions:
-        what = f"{len(one.segments)} segments, {size(one.size_bytes)}"
-        why = ", a transaction would be torn" if one.torn else ""
-        cut = f"; the bucket's ends at {one.source_end}{why}" if one.is_cut else ""
-        click.echo(f"{one.name}: offsets {one.log_start} to {one.log_end} (exclusive), {what}{cut}")
-        for start, stop in one.missing:
-            click.echo(f"{one.name}: the bucket lacks offsets {start} to {stop - 1}", err=True)
-    click.echo(f"would be restored: {_total(plan, groups)}")
+    for partition in plan.partitions:
+        contents = f"{len(partition.segments)} segments, {size(partition.size_bytes)}"
+        reason = ", lowered to keep a transaction complete" if partition.torn else ""
+        cut = f"; the bucket ends at {partition.source_end}{reason}" if partition.is_cut else ""
+        click.echo(
+            f"{partition.name}: offsets {partition.log_start} to {partition.log_end} (exclusive), {contents}{cut}"
+        )
+        for start, stop in partition.missing:
+            click.echo(f"{partition.name}: offsets {start} to {stop - 1} are missing from the bucket", err=True)
+    click.echo(f"would be restored: {_format_total(plan, groups)}")
 
 
-def _show(plan: Plan, groups: Clamped | None, restored: Sequence[Restored], to: Path) -> None:
-    for one in restored:
-        for lost in one.lost:
-            what = "accepted as lost" if lost.accepted else "LOST"
-            click.echo(f"{one.plan.name}: {what}: offsets {lost.start} to {lost.stop - 1}: {lost.reason}")
-        if unexplained := [found for found in one.warnings if found.reason != COMPACTED]:
+def _print_report(plan: Plan, groups: Clamped | None, restored: Sequence[Restored], to: Path) -> None:
+    for partition in restored:
+        for lost in partition.lost:
+            label = "accepted as lost" if lost.accepted else "LOST"
+            click.echo(f"{partition.plan.name}: {label}: offsets {lost.start} to {lost.stop - 1}: {lost.reason}")
+        if unexplained := [warning for warning in partition.warnings if warning.reason != COMPACTED]:
             first, more = unexplained[0], f" and {len(unexplained) - 1} more ranges" if len(unexplained) > 1 else ""
             where = f"offsets {first.start} to {first.stop - 1}{more}"
-            click.echo(f"{one.plan.name}: WARNING: {where}: {first.reason}", err=True)
-    click.echo(f"restored to {to}: {_total(plan, groups)}")
+            click.echo(f"{partition.plan.name}: WARNING: {where}: {first.reason}", err=True)
+    click.echo(f"restored to {to}: {_format_total(plan, groups)}")
 
 
-def _total(plan: Plan, groups: Clamped | None) -> str:
-    what = "" if groups is None else f"; {in_words(groups)}"
-    return f"{len(plan.topics)} topics, {len(list(plan.partitions))} partitions, {size(plan.size_bytes)}{what}"
+def _format_total(plan: Plan, groups: Clamped | None) -> str:
+    offsets = "" if groups is None else f"; {in_words(groups)}"
+    return f"{len(plan.topics)} topics, {len(list(plan.partitions))} partitions, {size(plan.size_bytes)}{offsets}"

@@ -1,4 +1,4 @@
-"""What `tierd restore` is told of where to end: `--until TIME`, `--offsets FILE`."""
+"""Parses and checks where a restore ends: `--until TIME` and `--offsets FILE`."""
 
 import re
 from collections.abc import Iterable, Iterator
@@ -21,9 +21,9 @@ _TIME_FORMATS = "a time with its zone, such as 2026-07-01T12:00:00Z, or epoch mi
 def asked_for(
     url: str, topics: Iterable[str], until: str | None, offsets: Path | None, *, keep_ids: bool, kafka: bool
 ) -> Asked:
-    """Raises Usage."""
+    """Build the restore request from the command line. Raise UsageError if it is invalid."""
     if until is not None and offsets is not None:
-        raise Usage("--until and --offsets: say one of them")
+        raise Usage("--until and --offsets cannot be combined")
     return Asked(
         url=url,
         wanted=tuple(sorted(set(topics))),
@@ -35,25 +35,25 @@ def asked_for(
 
 
 def moment_ms(text: str) -> int:
-    """Parse epoch milliseconds, or an ISO 8601 time with a zone, into epoch milliseconds. Raises Usage."""
+    """Parse epoch milliseconds, or an ISO 8601 time with a zone, into epoch milliseconds. Raise UsageError."""
     text = text.strip()
     if re.fullmatch(r"\d+", text, re.ASCII):
         return _epoch_ms(text)
     try:
-        found = datetime.fromisoformat(text)
-        found.astimezone(UTC)
+        time = datetime.fromisoformat(text)
+        time.astimezone(UTC)
     except (ValueError, OverflowError):
-        found = None
-    if found is None or found.tzinfo is None:
+        time = None
+    if time is None or time.tzinfo is None:
         raise Usage(f"--until {text!r}: expected {_TIME_FORMATS}")
-    return (found - _EPOCH) // timedelta(milliseconds=1)
+    return (time - _EPOCH) // timedelta(milliseconds=1)
 
 
 def _epoch_ms(digits: str) -> int:
     """Accept only numbers that are plausible as epoch milliseconds (1973 to 2286) and are not a date."""
-    meant = _compact_date(digits)
-    if meant is not None:
-        advice = f"this looks like a date; write it with its zone, such as {meant:%Y-%m-%dT%H:%M:%S}Z"
+    date = _compact_date(digits)
+    if date is not None:
+        advice = f"this looks like a date; write it with its zone, such as {date:%Y-%m-%dT%H:%M:%S}Z"
     elif len(digits) in (12, 13) and not digits.startswith("0"):
         return int(digits)
     elif len(digits) == 10:
@@ -75,7 +75,7 @@ def _compact_date(digits: str) -> datetime | None:
         return None
 
 
-class _Row(BaseModel):
+class _OffsetRow(BaseModel):
     model_config = ConfigDict(strict=True, extra="ignore")
 
     topic: str
@@ -83,76 +83,75 @@ class _Row(BaseModel):
     offset: int = Field(ge=0)
 
 
-class _File(BaseModel):
-    """As kafka-delete-records.sh has it."""
+class _OffsetsFile(BaseModel):
+    """The JSON format of kafka-delete-records.sh."""
 
     model_config = ConfigDict(strict=True, extra="ignore")
 
-    partitions: list[_Row] = Field(min_length=1)
+    partitions: list[_OffsetRow] = Field(min_length=1)
 
 
 def read_ends(path: Path) -> tuple[End, ...]:
-    """Raises Usage."""
+    """Read the file of --offsets. Raise UsageError if it is unreadable or invalid."""
     try:
-        file = _File.model_validate_json(path.read_bytes())
+        file = _OffsetsFile.model_validate_json(path.read_bytes())
     except OSError as error:
         raise Usage(f"--offsets {path}: {error.strerror}") from error
     except ValidationError as error:
         example = '{"partitions": [{"topic": "orders", "partition": 0, "offset": 1000}]}'
-        raise Usage(f"--offsets {path}: it must be like {example}: {error.errors()[0]['msg']}") from error
-    rows = {(one.topic, one.partition): one.offset for one in file.partitions}
+        raise Usage(f"--offsets {path}: expected JSON such as {example}: {error.errors()[0]['msg']}") from error
+    rows = {(row.topic, row.partition): row.offset for row in file.partitions}
     if len(rows) < len(file.partitions):
-        raise Usage(f"--offsets {path}: a partition is there twice")
+        raise Usage(f"--offsets {path}: a partition is listed twice")
     return tuple(End(topic=topic, partition=part, offset=offset) for (topic, part), offset in sorted(rows.items()))
 
 
-def bounds_of(plan: Plan, begun: Journal) -> dict[PartitionId, Bound]:
-    """Where the partitions of *plan* are to end; those that an earlier run has found, if there was one.
+def bounds_of(plan: Plan, journal: Journal) -> dict[PartitionId, Bound]:
+    """Return the requested end of each partition, or the ends that an interrupted run already resolved.
 
-    Raises Usage when the bucket does not have that.
+    Raise UsageError if a requested partition or offset is not in the bucket.
     """
-    asked: Asked = begun.asked
-    if begun.ends:
-        kept = {(one.topic, one.partition): one.offset for one in begun.ends}
-        return {one.source: Bound(offset=kept.get((one.name.topic, one.name.partition), 0)) for one in plan.partitions}
-    if asked.until_ms is not None:
-        return {one.source: Bound(until_ms=asked.until_ms) for one in plan.partitions}
-    known = {(one.name.topic, one.name.partition): one for one in plan.partitions}
-    for end in asked.ends:
-        what = known.get((end.topic, end.partition))
-        if what is None:
-            raise Usage(f"--offsets: {end.topic}-{end.partition} is not among what is restored")
-        if not what.log_start <= end.offset <= what.log_end:
-            has = f"the bucket has offsets {what.log_start} to {what.log_end} (exclusive)"
-            raise Usage(f"--offsets: {what.name} cannot end at {end.offset}, {has}")
-    return {known[one.topic, one.partition].source: Bound(offset=one.offset) for one in asked.ends}
+    names = {(planned.name.topic, planned.name.partition): planned for planned in plan.partitions}
+    if journal.ends:
+        saved = {(end.topic, end.partition): end.offset for end in journal.ends}
+        return {planned.source: Bound(offset=saved.get(name, 0)) for name, planned in names.items()}
+    if journal.asked.until_ms is not None:
+        return {planned.source: Bound(until_ms=journal.asked.until_ms) for planned in plan.partitions}
+    for end in journal.asked.ends:
+        planned = names.get((end.topic, end.partition))
+        if planned is None:
+            raise Usage(f"--offsets: {end.topic}-{end.partition} is not among the restored partitions")
+        if not planned.log_start <= end.offset <= planned.log_end:
+            available = f"the bucket has offsets {planned.log_start} to {planned.log_end} (exclusive)"
+            raise Usage(f"--offsets: {planned.name} cannot end at {end.offset}: {available}")
+    return {names[end.topic, end.partition].source: Bound(offset=end.offset) for end in journal.asked.ends}
 
 
-def check_ids(plan: Plan, begun: Journal) -> None:
-    """Raises StartRefused when ids are to be kept of a log that ends earlier than its source: one id would have two
-    histories, and offsets of one would be taken for those of the other."""
-    later = next((one for one in plan.partitions if one.is_cut), None)
-    if begun.asked.keep_ids and later is not None:
-        has = f"the bucket holds its offsets to {later.source_end}, this ends at {later.log_end}"
-        raise StartRefused(f"{later.name} cannot keep its topic's id: {has}; restore it without --keep-ids")
+def check_ids(plan: Plan, journal: Journal) -> None:
+    """Raise StartRefused if --keep-ids is used for a log that ends before its source.
+
+    One topic id would then have two histories, and the offsets of one would be mistaken for those of the other.
+    """
+    cut = next((planned for planned in plan.partitions if planned.is_cut), None)
+    if journal.asked.keep_ids and cut is not None:
+        reason = f"the bucket ends at offset {cut.source_end}, but the restore ends at {cut.log_end}"
+        raise StartRefused(f"{cut.name} cannot keep its topic id: {reason}; restore it without --keep-ids")
 
 
-def cautions(plan: Plan, asked: Asked) -> Iterator[str]:
-    """Where the result may be another than whoever *asked* expects, in sentences."""
-    yield from (f"{key} does not parse: records that were deleted may be restored" for key in plan.unreadable)
-    if asked.until_ms is not None:
-        yield f"restoring records before {utc(asked.until_ms)} ({asked.until_ms} ms)"
-    emptied = [one for one in plan.partitions if one.is_cut and one.log_end <= one.log_start]
+def cautions(plan: Plan, request: Asked) -> Iterator[str]:
+    """Yield warnings about ways in which the result may differ from what the operator expects."""
+    yield from (f"cannot parse {key}: records that were deleted may be restored" for key in plan.unreadable)
+    if request.until_ms is not None:
+        yield f"restoring records before {utc(request.until_ms)} ({request.until_ms} ms)"
+    emptied = [planned for planned in plan.partitions if planned.is_cut and planned.log_end <= planned.log_start]
     if emptied:
-        names = ", ".join(str(one.name) for one in emptied)
+        names = ", ".join(str(planned.name) for planned in emptied)
         yield f"warning: the cut leaves no records in {names}"
-    uncut = [one for one in plan.partitions if not one.is_cut]
-    if asked.until_ms is not None and uncut:
-        yield (
-            f"the bucket has nothing from that time on of {', '.join(str(one.name) for one in uncut)}: if"
-            " earlier records of these were never copied, their transactions are restored without them"
-        )
-    who = "kafka-transactions.sh abort ends it, --until leaves it out" if asked.kafka else "tierd's start aborts it"
-    for one in uncut:
-        if one.open_from is not None:
-            yield f"{one.name}: the bucket lacks the end of the transaction at offset {one.open_from}: {who}"
+    uncut = [planned for planned in plan.partitions if not planned.is_cut]
+    if request.until_ms is not None and uncut:
+        names = ", ".join(str(planned.name) for planned in uncut)
+        yield f"{names}: the archive ends before --until; transactions may be incomplete if records were never copied"
+    remedy = "abort it with kafka-transactions.sh, or use --until" if request.kafka else "tierd aborts it at startup"
+    for planned in uncut:
+        if planned.open_from is not None:
+            yield f"{planned.name}: the transaction at offset {planned.open_from} is still open: {remedy}"

@@ -1,4 +1,4 @@
-"""Offsets of groups as a broker keeps them: the partitions of `__consumer_offsets`, made by a restore."""
+"""Writes restored consumer group offsets as partitions of `__consumer_offsets`."""
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
@@ -20,28 +20,28 @@ from tierd.tiering.restore.fresh import EPOCH, make_partition
 from tierd.tiering.restore.groups import Clamped
 from tierd.tiering.restore.journal import Journal
 
-_A_BATCH = 100
+_BATCH_RECORDS = 100
 
 
-def offsets_topic(settings: Settings, begun: Journal) -> TopicRow:
-    """The topic that they are kept in."""
-    assert begun.groups_id is not None
+def offsets_topic(settings: Settings, journal: Journal) -> TopicRow:
+    """Return the registry row of `__consumer_offsets`."""
+    assert journal.groups_id is not None
     return TopicRow(
-        id=begun.groups_id,
+        id=journal.groups_id,
         name=OFFSETS_TOPIC,
         partitions=settings.offsets_topic_partitions,
         created_ms=SystemClock().now_ms(),
     )
 
 
-def write_groups(disk: Disk, root: Path, topic: TopicRow, found: Clamped) -> Mapping[TopicPartition, int]:
-    """Make those of its partitions that have a group; their ends. Raises DiskFull, OSError."""
+def write_groups(disk: Disk, root: Path, topic: TopicRow, clamped: Clamped) -> Mapping[TopicPartition, int]:
+    """Write the partitions that hold a group and return their log end offsets. Raise DiskFull or OSError."""
     records: dict[int, list[tuple[bytes, bytes]]] = defaultdict(list)
-    times = {one.commit_ms for group in found.groups for one in group.offsets}
-    for group in found.groups:
-        for one in group.offsets:
-            key = encode_commit_key(CommitKey(group.group, one.topic, one.partition))
-            records[partition_of(group.group, topic.partitions)].append((key, encode_commit(commit_of(one))))
+    times = {commit.commit_ms for group in clamped.groups for commit in group.offsets}
+    for group in clamped.groups:
+        for commit in group.offsets:
+            key = encode_commit_key(CommitKey(group.group, commit.topic, commit.partition))
+            records[partition_of(group.group, topic.partitions)].append((key, encode_commit(commit_of(commit))))
     now_ms = max(times, default=0)
     ends = {}
     for number, rows in sorted(records.items()):
@@ -53,27 +53,30 @@ def write_groups(disk: Disk, root: Path, topic: TopicRow, found: Clamped) -> Map
 def _batches(rows: Sequence[tuple[bytes, bytes]], now_ms: int) -> list[bytes]:
     return [
         encode_batch(
-            [Record(start + i, now_ms, key, value) for i, (key, value) in enumerate(rows[start : start + _A_BATCH])],
+            [
+                Record(start + i, now_ms, key, value)
+                for i, (key, value) in enumerate(rows[start : start + _BATCH_RECORDS])
+            ],
             leader_epoch=EPOCH,
         )
-        for start in range(0, len(rows), _A_BATCH)
+        for start in range(0, len(rows), _BATCH_RECORDS)
     ]
 
 
-def group_facts(found: Clamped | None) -> dict[str, Any] | None:
-    """For --json."""
-    if found is None:
+def group_facts(clamped: Clamped | None) -> dict[str, Any] | None:
+    """Return the `groups` entry of the --json document."""
+    if clamped is None:
         return None
     return {
-        "taken_ms": found.taken_ms,
-        "groups": len({one.group for one in found.groups}),
-        "offsets": found.offsets,
-        "set_back": found.set_back,
-        "dropped": found.dropped,
+        "taken_ms": clamped.taken_ms,
+        "groups": len({group.group for group in clamped.groups}),
+        "offsets": clamped.offsets,
+        "set_back": clamped.set_back,
+        "dropped": clamped.dropped,
     }
 
 
-def in_words(found: Clamped) -> str:
-    count = len({one.group for one in found.groups})
-    back = f", {found.set_back} set back to the end of their log" if found.set_back else ""
-    return f"{found.offsets} offsets of {count} groups{back}"
+def in_words(clamped: Clamped) -> str:
+    count = len({group.group for group in clamped.groups})
+    lowered = f", {clamped.set_back} lowered to the log end offset" if clamped.set_back else ""
+    return f"{clamped.offsets} offsets of {count} groups{lowered}"

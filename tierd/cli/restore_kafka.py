@@ -1,4 +1,4 @@
-"""`tierd restore --kafka`: into a data directory that `kafka-storage.sh format` has made, for Kafka to start on."""
+"""`tierd restore --kafka`: adds the restored topics to the bootstrap checkpoint of a formatted Kafka directory."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -18,27 +18,27 @@ from tierd.tiering.restore.plan import Plan, TopicPlan
 BOOTSTRAP = "bootstrap.checkpoint"
 METADATA = "__cluster_metadata-0"
 FORMATTED = frozenset({names.META_PROPERTIES, BOOTSTRAP, METADATA})
-"""All that it has made."""
-_FOREVER = {"retention.ms": "-1", "retention.bytes": "-1"}
-_OFFSETS = {"cleanup.policy": "compact", "compression.type": "producer", "segment.bytes": "104857600"}
-"""As Kafka makes that topic."""
-_TIERED = ("tierd.", "remote.", "local.")
+"""The files that `kafka-storage.sh format` creates."""
+_NO_RETENTION = {"retention.ms": "-1", "retention.bytes": "-1"}
+_OFFSETS_CONFIG = {"cleanup.policy": "compact", "compression.type": "producer", "segment.bytes": "104857600"}
+"""The settings with which Kafka creates `__consumer_offsets`."""
+_TIERING_PREFIXES = ("tierd.", "remote.", "local.")
 
 
 def check_formatted(to: Path) -> None:
-    """Raises StartRefused unless a Kafka that is started on *to* reads the file for the first time."""
+    """Raise StartRefused unless *to* is formatted and unused. Kafka reads the checkpoint only at its first start."""
     missing = sorted(name for name in FORMATTED - {METADATA} if not (to / name).is_file())
     if missing:
-        what = f"{to} has no {' and no '.join(missing)}"
-        raise StartRefused(f"{what}: format it with kafka-storage.sh first, for a broker that is a controller, too")
+        problem = f"{to} has no {' and no '.join(missing)}"
+        raise StartRefused(f"{problem}: format it with kafka-storage.sh first, for a combined broker and controller")
     if list((to / METADATA).glob("*.log")):
-        raise StartRefused(f"a Kafka has been started on {to}, and reads {BOOTSTRAP} no more: format another place")
+        raise StartRefused(f"Kafka was already started on {to} and will not read {BOOTSTRAP} again: format a new one")
 
 
-def write_bootstrap(disk: Disk, to: Path, plan: Plan, begun: Journal, groups: TopicRow | None) -> None:
-    """Let Kafka know the topics, and the one where *groups* have their offsets.
+def write_bootstrap(disk: Disk, to: Path, plan: Plan, journal: Journal, groups: TopicRow | None) -> None:
+    """Add the restored topics to the checkpoint, and *groups*, the offsets topic, if there is one.
 
-    Raises CorruptFile, StartRefused, DiskFull, OSError.
+    Raise CorruptFile, StartRefused, DiskFull or OSError.
     """
     meta = parse_meta_properties((to / names.META_PROPERTIES).read_bytes(), str(to / names.META_PROPERTIES))
     if meta.node_id is None or meta.directory_id is None:
@@ -46,23 +46,27 @@ def write_bootstrap(disk: Disk, to: Path, plan: Plan, begun: Journal, groups: To
             f"{to / names.META_PROPERTIES} lacks node.id or directory.id: format it with Kafka 3.7 or later"
         )
     path = to / BOOTSTRAP
-    topics = [_told(one, begun, by_tierd=plan.by_tierd) for one in plan.topics]
+    topics = [_boot_topic(topic, journal, by_tierd=plan.by_tierd) for topic in plan.topics]
     if groups is not None:
         epochs = [EPOCH + 1] * groups.partitions
-        topics.append(BootTopic(name=groups.name, topic_id=groups.id, config=_OFFSETS, leader_epochs=epochs))
+        topics.append(BootTopic(name=groups.name, topic_id=groups.id, config=_OFFSETS_CONFIG, leader_epochs=epochs))
     publish(disk, path, with_topics(path.read_bytes(), str(path), meta.node_id, meta.directory_id, topics))
 
 
-def _told(plan: TopicPlan, begun: Journal, *, by_tierd: bool) -> BootTopic:
+def _boot_topic(plan: TopicPlan, journal: Journal, *, by_tierd: bool) -> BootTopic:
     return BootTopic(
         name=plan.topic.name,
-        topic_id=begun.new_id(plan.topic.topic_id),
+        topic_id=journal.new_id(plan.topic.topic_id),
         config=kafka_config(plan.topic, by_tierd=by_tierd),
-        leader_epochs=[one.epochs[-1].epoch + 1 if one.epochs else 0 for one in plan.partitions],
+        leader_epochs=[partition.epochs[-1].epoch + 1 if partition.epochs else 0 for partition in plan.partitions],
     )
 
 
 def kafka_config(topic: ArchivedTopic, *, by_tierd: bool) -> Mapping[str, str]:
-    """Its settings without those of tiering. Nothing goes of what nobody has set a limit for: Kafka's own is a week."""
-    known = {name: value for name, value in topic.config.items() if name in BY_NAME and not name.startswith(_TIERED)}
-    return _FOREVER | known if by_tierd else _FOREVER
+    """Return the topic's settings without those for tiering. Retention defaults to unlimited, not to Kafka's week."""
+    known = {
+        name: value
+        for name, value in topic.config.items()
+        if name in BY_NAME and not name.startswith(_TIERING_PREFIXES)
+    }
+    return _NO_RETENTION | known if by_tierd else _NO_RETENTION

@@ -1,4 +1,4 @@
-"""What a tierd that is started on a restored directory has to know of its topics: their rows in its registry."""
+"""Adds restored topics to the registry, so that tierd can start on the restored directory."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -11,36 +11,39 @@ from tierd.tiering.restore.journal import Journal
 from tierd.tiering.restore.plan import Plan
 
 
-def register(path: Path, plan: Plan, begun: Journal, groups: TopicRow | None) -> None:
-    """Ids and settings, where a tierd looks for them; of a bucket that tierd did not write nobody knows any settings,
-    and nothing goes until somebody says so. *groups*: where their offsets are, if there are any."""
+def register(path: Path, plan: Plan, journal: Journal, groups: TopicRow | None) -> None:
+    """Register the ids and settings of the restored topics, and *groups*, the offsets topic, if there is one.
+
+    A bucket that tierd did not write has no topic settings. Its topics are marked as adopted, so that nothing expires
+    until an operator configures retention.
+    """
     registry = Registry.open(path)
     try:
-        known = {row.name for row in registry.topics()}
-        for one in (one.topic for one in plan.topics if one.topic.name not in known):
+        registered = {row.name for row in registry.topics()}
+        for topic in (planned.topic for planned in plan.topics if planned.topic.name not in registered):
             registry.add(
                 TopicRow(
-                    id=begun.new_id(one.topic_id),
-                    name=one.name,
-                    partitions=len(one.partitions),
-                    created_ms=one.created_ms,
-                    config=_config(one.name, one.config),
+                    id=journal.new_id(topic.topic_id),
+                    name=topic.name,
+                    partitions=len(topic.partitions),
+                    created_ms=topic.created_ms,
+                    config=_supported_config(topic.name, topic.config),
                     adopted=not plan.by_tierd,
                 )
             )
-        if groups is not None and groups.name not in known:
+        if groups is not None and groups.name not in registered:
             registry.add(groups)
         registry.put(INHERITED, "restore")
     finally:
         registry.close()
 
 
-def _config(topic: str, config: Mapping[str, str]) -> dict[str, str]:
-    """Without what a later tierd has set and this one does not know."""
+def _supported_config(topic: str, config: Mapping[str, str]) -> dict[str, str]:
+    """Drop the settings that this version does not accept, such as those written by a newer tierd."""
     known: dict[str, str] = {}
     for name, text in config.items():
         try:
             known |= check_overrides({name: text})
         except TopicConfigError as error:
-            click.echo(f"topic {topic}: a setting is not taken: {error}", err=True)
+            click.echo(f"topic {topic}: ignoring a setting: {error}", err=True)
     return known

@@ -1,4 +1,4 @@
-"""`tierd retention --dry-run`: what retention will let go, when and why; of a daemon, of its files, or of a bucket."""
+"""`tierd retention --dry-run`: previews which segments retention will delete, when, and why."""
 
 from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
@@ -19,13 +19,15 @@ from tierd.config.topic import DAY_MS
 from tierd.config.units import show_ms
 
 
-@click.command("retention")
+@click.command("retention", epilog="Example: tierd retention --data data --dry-run --within 7d")
 @place_options
-@click.option("--remote", metavar="URL", help="A bucket alone: s3://BUCKET/PREFIX/ or file:DIR. It is only read.")
+@click.option("--remote", metavar="URL", help="Preview this bucket alone; no local state is needed.")
 @click.option("--set", "sets", metavar="KEY=VALUE", multiple=True, help="With --remote: any setting; may be repeated.")
-@click.option("--dry-run", is_flag=True, help="Needed: retention itself is the daemon's, as often as it is set to.")
-@click.option("--topic", metavar="NAME", help="Only this topic.")
-@click.option("--within", metavar="DURATION", type=Duration(), default=DAY_MS, help="Also what goes later; 1d.")
+@click.option("--dry-run", is_flag=True, help="Required. Only the daemon enforces retention.")
+@click.option("--topic", metavar="NAME", help="Show only this topic.")
+@click.option(
+    "--within", metavar="DURATION", type=Duration(), default=DAY_MS, help="How far to look ahead. Default: 1d."
+)
 @json_option
 def retention(
     config: Path | None,
@@ -38,29 +40,31 @@ def retention(
     within: int,
     as_json: bool,
 ) -> int:
-    """Show which segments leave the disk and the bucket, when, and by which limit. Nothing is changed.
+    """Show which segments will be deleted from local disk and from the bucket, when, and under which limit.
 
-    Asks a running daemon; without one its files are looked at. With --remote, and for an archive, the bucket alone:
-    what its owner's limits let go, for an archive deletes nothing. Of times to come it knows no appends.
+    Nothing is changed, and the forecast assumes no new writes. If the daemon is stopped, its files are read. With
+    --remote, and in archive mode, the command reads only the bucket and applies the retention settings of its owner.
     """
     if not dry_run:
-        raise click.UsageError("say --dry-run: the daemon does it, every log.retention.check.interval.ms")
+        raise click.UsageError(
+            "pass --dry-run: only the daemon enforces retention, every log.retention.check.interval.ms"
+        )
     if remote is not None:
-        with TemporaryDirectory(prefix="tierd-") as nowhere:
-            options = Options(config=config, state=Path(nowhere), remote=remote, sets=sets)
-            document = _of_bucket(load(options), within, topic)
+        with TemporaryDirectory(prefix="tierd-") as empty_state:
+            options = Options(config=config, state=Path(empty_state), remote=remote, sets=sets)
+            document = _preview_remote(load(options), within, topic)
     else:
-        document = _of_place(load(Options(config=config, data=data, state=state)), within, topic)
+        document = _preview_daemon(load(Options(config=config, data=data, state=state)), within, topic)
     if as_json:
         print_json(document)
     else:
-        _show(document)
+        _print_preview(document)
     return 0
 
 
-def _of_place(settings: Settings, within_ms: int, topic: str | None) -> dict[str, Any]:
+def _preview_daemon(settings: Settings, within_ms: int, topic: str | None) -> dict[str, Any]:
     if settings.is_archive or (settings.state_dir / ARCHIVE_DATA).is_dir():
-        return _of_bucket(settings, within_ms, topic)
+        return _preview_remote(settings, within_ms, topic)
     try:
         document: dict[str, Any] = ask(settings.control_socket, "retention", within_ms=within_ms, topic=topic).result
         return document
@@ -72,7 +76,7 @@ def _of_place(settings: Settings, within_ms: int, topic: str | None) -> dict[str
     return preview_stored_state(settings, within_ms, topic)
 
 
-def _of_bucket(settings: Settings, within_ms: int, topic: str | None) -> dict[str, Any]:
+def _preview_remote(settings: Settings, within_ms: int, topic: str | None) -> dict[str, Any]:
     from tierd.cli.surveying import survey
     from tierd.daemon.offline.retention_preview import preview_bucket
     from tierd.daemon.remote_binding import with_stored_remote
@@ -82,45 +86,49 @@ def _of_bucket(settings: Settings, within_ms: int, topic: str | None) -> dict[st
         return preview_bucket(settings, bucket_survey, within_ms, topic)
 
 
-def _show(document: Mapping[str, Any]) -> None:
+def _print_preview(document: Mapping[str, Any]) -> None:
     now_ms, partitions = document["now_ms"], document["partitions"]
     if document["trouble"]:
-        click.echo(f"nothing goes now: {document['trouble']}")
-    for why in document["unread"]:
-        click.echo(f"not looked at: {why}", err=True)
-    for one in partitions:
-        for line in _lines(one, now_ms):
-            click.echo(f"{one['topic']}-{one['partition']}: {line}")
-    disk, bucket, log = (sum(one[f"{what}_bytes"] for one in partitions) for what in ("local", "remote", "log"))
-    ahead = f"now and within {show_ms(document['within_ms'])}" if document["within_ms"] else "now"
+        click.echo(f"retention is not running: {document['trouble']}")
+    for reason in document["unread"]:
+        click.echo(f"not included: {reason}", err=True)
+    for partition in partitions:
+        for line in _format_partition(partition, now_ms):
+            click.echo(f"{partition['topic']}-{partition['partition']}: {line}")
+    disk, bucket, log = (
+        sum(partition[f"{tier}_bytes"] for partition in partitions) for tier in ("local", "remote", "log")
+    )
+    period = f"within {show_ms(document['within_ms'])}" if document["within_ms"] else "now"
+    if not (disk or bucket or log):
+        click.echo(f"nothing expires {period}")
+        return
     click.echo(
-        f"would go {ahead}: from the disk {size(disk)}, from the bucket {size(bucket)};"
-        f" from the logs {size(log)}, each byte counted once"
+        f"to be deleted {period}: {size(disk)} locally, {size(bucket)} in the bucket; logs shrink by {size(log)}"
     )
 
 
-def _lines(one: Mapping[str, Any], now_ms: int) -> Iterator[str]:
-    for row in one["rows"]:
-        where = "disk" if row["tier"] == "local" else "bucket"
-        what = f"offsets {row['start']} to {row['stop'] - 1} leave the {where}, {size(row['bytes'])}"
-        yield f"{what}: {row['rule']}, {_when(row['at_ms'], now_ms)}"
-    if one["more"]:
-        yield f"... and {one['more']} segments more"
-    if one["log_start_then"] != one["log_start"]:
-        yield f"log start {one['log_start']} moves to {one['log_start_then']}"
-    if one["future_segments"]:
-        what = f"{one['future_segments']} segments have records from the future"
-        yield f"{what}, up to {_when(one['future_ms'], now_ms)}: their last append counts"
-    stays = one["stays"]
-    if stays is not None and not stays["copied"] and stays["due_ms"] is not None:
-        name = f"{one['topic']}-{one['partition']}"
-        what = f"offsets {stays['start']} to {stays['stop'] - 1} stay on the disk: they are not in the bucket"
-        yield f"{what}, else {stays['rule']} would let them go, {_when(stays['due_ms'], now_ms)} (tierd why {name})"
+def _format_partition(partition: Mapping[str, Any], now_ms: int) -> Iterator[str]:
+    for row in partition["rows"]:
+        tier = "local disk" if row["tier"] == "local" else "the bucket"
+        summary = f"offsets {row['start']} to {row['stop'] - 1} are deleted from {tier}, {size(row['bytes'])}"
+        yield f"{summary}: {row['rule']}, {_format_due(row['at_ms'], now_ms)}"
+    if partition["more"]:
+        yield f"... and {partition['more']} more segments"
+    if partition["log_start_then"] != partition["log_start"]:
+        yield f"the log start offset moves from {partition['log_start']} to {partition['log_start_then']}"
+    if partition["future_segments"]:
+        summary = f"{partition['future_segments']} segments have timestamps in the future"
+        yield f"{summary}, up to {_format_due(partition['future_ms'], now_ms)}: retention uses their last append time"
+    retained = partition["stays"]
+    if retained is not None and not retained["copied"] and retained["due_ms"] is not None:
+        name = f"{partition['topic']}-{partition['partition']}"
+        summary = f"offsets {retained['start']} to {retained['stop'] - 1} stay on local disk until they are copied"
+        yield f"{summary}; {retained['rule']} is due {_format_due(retained['due_ms'], now_ms)} (tierd why {name})"
 
 
-def _when(at_ms: int | None, now_ms: int) -> str:
+def _format_due(at_ms: int | None, now_ms: int) -> str:
     if at_ms is None:
-        return "when its owner says so"
+        return "when the bucket's owner deletes it"
     if at_ms <= now_ms:
         return "now"
     return datetime.fromtimestamp(at_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M UTC")

@@ -1,4 +1,4 @@
-"""What verbs show: progress and words on stderr, results on stdout."""
+"""Output helpers for all commands. Results go to stdout; progress and diagnostics go to stderr."""
 
 import json
 from collections.abc import Callable, Iterator, Mapping
@@ -20,7 +20,7 @@ def stderr() -> Console:
 
 @contextmanager
 def byte_bars() -> Iterator[Progress]:
-    """Bars over bytes, drawn only on a terminal; gone when done."""
+    """Show progress bars that count bytes. They are drawn only on a terminal and removed at the end."""
     columns = (
         TextColumn("{task.description}"),
         BarColumn(),
@@ -35,38 +35,38 @@ def byte_bars() -> Iterator[Progress]:
 
 
 @contextmanager
-def verb_progress(verb: str) -> Iterator[Callable[[Mapping[str, Any]], None]]:
-    """A bar fed with the progress lines of `copy` and `evict`."""
+def verb_progress(label: str) -> Iterator[Callable[[Mapping[str, Any]], None]]:
+    """Show one progress bar, and yield a callback that takes the daemon's progress messages."""
     with byte_bars() as bars:
-        task = bars.add_task(verb, total=None, detail="")
+        task = bars.add_task(label, total=None, detail="")
 
-        def update(facts: Mapping[str, Any]) -> None:
-            detail = f"{facts['segments_done']}/{facts['segments']} segments {facts['detail']}"
-            bars.update(task, completed=facts["bytes_done"], total=facts["bytes"], detail=detail)
+        def update(progress: Mapping[str, Any]) -> None:
+            detail = f"{progress['segments_done']}/{progress['segments']} segments {progress['detail']}"
+            bars.update(task, completed=progress["bytes_done"], total=progress["bytes"], detail=detail)
 
         yield update
 
 
 def age(duration_ms: int | None) -> str:
-    """Two largest units: 93784000 -> 1d 2h."""
+    """Format a duration with its two largest units: 93784000 -> 1d 2h."""
     if duration_ms is None:
         return "-"
-    left = max(duration_ms, 0) // 1000
+    remaining_s = max(duration_ms, 0) // 1000
     parts: list[str] = []
     for unit, seconds in (("d", 86_400), ("h", 3_600), ("m", 60), ("s", 1)):
-        if left >= seconds or (unit == "s" and not parts):
-            parts.append(f"{left // seconds}{unit}")
-            left %= seconds
+        if remaining_s >= seconds or (unit == "s" and not parts):
+            parts.append(f"{remaining_s // seconds}{unit}")
+            remaining_s %= seconds
     return " ".join(parts[:2])
 
 
 def money(amount: float) -> str:
-    """Cents, and of less than a cent so much that something is seen."""
+    """Format an amount with two decimals, or with six if it is below one cent."""
     return f"{amount:,.2f}" if amount >= 0.01 or not amount else f"{amount:.6f}"
 
 
 def size(size_bytes: int | None) -> str:
-    """Three digits and a unit: 1536 -> 1.5 KiB."""
+    """Format a size with about three digits and a unit: 1536 -> 1.5 KiB."""
     if size_bytes is None:
         return "-"
     amount, unit = float(size_bytes), "B"

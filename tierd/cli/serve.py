@@ -1,14 +1,13 @@
-"""`tierd serve`: settings, log lines, then the daemon until it ends."""
+"""`tierd serve`: loads the settings, sets up logging and runs the daemon."""
 
 import logging
-from collections.abc import Callable
 from pathlib import Path
 
 import click
 
 from tierd.base import logs
 from tierd.base.errors import TierdError
-from tierd.cli.places import PLACE, place_options
+from tierd.cli.places import PLACE, advertise_option, listen_option, place_options, remote_option, set_option
 from tierd.config.explain import cautions, explain
 from tierd.config.load import Options, load
 from tierd.config.model import ARCHIVE, OWN, WATCH, Settings
@@ -16,42 +15,43 @@ from tierd.config.model import ARCHIVE, OWN, WATCH, Settings
 log = logging.getLogger(__name__)
 
 
-@click.command("serve")
+@click.command("serve", epilog="Example: tierd serve --data data --remote s3://my-bucket/logs/")
 @place_options
-@click.option("--listen", metavar="HOST:PORT", help="Where Kafka clients connect; port 0 takes a free one.")
-@click.option("--advertise", metavar="HOST:PORT", help="What clients are told to connect to, when that differs.")
-@click.option("--remote", metavar="URL", help="The bucket: s3://BUCKET/PREFIX/ or file:DIR.")
+@listen_option
+@advertise_option
+@remote_option
 @click.option(
     "--lost",
     metavar="DIR",
     multiple=True,
     type=PLACE,
-    help="This data directory is gone for good: its partitions begin again from what the bucket has, or empty.",
+    help="Declare this data directory permanently lost. Its partitions continue from the bucket, or start empty.",
 )
 @click.option(
     "--take-over",
     is_flag=True,
-    help="Take the archive from the data directory that has claimed it. Local records outside of it are set aside.",
+    help="Take over the archive from the instance that claimed it. Local records that diverge from it are quarantined.",
 )
 @click.option(
     "--recover",
     is_flag=True,
-    help="The host that wrote the archive is lost: go on from the bucket alone, with an empty data directory.",
+    help="Recover from the bucket alone into an empty data directory, after the host that wrote it was lost.",
 )
 @click.option(
     "--mode",
     type=click.Choice((OWN, ARCHIVE, WATCH)),
-    help="archive: as `tierd archive`. watch: beside a Kafka broker, whose log directories --data names.",
+    help="own (default): be the broker. archive: as `tierd archive`. watch: tier a Kafka broker's logs, given by "
+    "--data.",
 )
 @click.option(
     "--kafka-config",
     metavar="FILE",
     type=PLACE,
-    help="With --mode watch: the broker's server.properties; has its log directories, node id and address.",
+    help="Watch mode: the broker's server.properties, for its log directories, node id and address.",
 )
-@click.option("--node-id", metavar="N", type=int, help="Id of this node; with --mode watch the broker's.")
-@click.option("--bootstrap", metavar="HOST:PORT", help="With --mode watch: where the Kafka cluster answers.")
-@click.option("--set", "sets", metavar="KEY=VALUE", multiple=True, help="Any setting; may be repeated.")
+@click.option("--node-id", metavar="N", type=int, help="Node id; in watch mode, that of the Kafka broker.")
+@click.option("--bootstrap", metavar="HOST:PORT", help="Watch mode: bootstrap address of the Kafka cluster.")
+@set_option
 def serve(
     config: Path | None,
     data: tuple[Path, ...],
@@ -68,11 +68,11 @@ def serve(
     bootstrap: str | None,
     sets: tuple[str, ...],
 ) -> int:
-    """Run the daemon until SIGTERM; a second SIGTERM ends it at once.
+    """Run the daemon until SIGTERM. A second SIGTERM stops it without waiting for clients.
 
-    Prints `tierd ready on HOST:PORT` on stdout when it answers clients.
+    Prints `tierd ready on HOST:PORT` to stdout when clients can connect.
     """
-    given = Options(
+    options = Options(
         config=config,
         data=data,
         state=state,
@@ -85,35 +85,30 @@ def serve(
         bootstrap=bootstrap,
         sets=sets,
     )
-
-    def read() -> Settings:
-        return load(given, need_data=True)
-
-    settings = read()
+    settings = load(options, need_data=True)
     if take_over and settings.remote.url is None:
-        raise click.UsageError("--take-over goes with a bucket: --remote URL")
+        raise click.UsageError("--take-over requires a bucket: pass --remote URL")
     if recover and settings.remote.url is None:
-        raise click.UsageError("--recover goes with a bucket: --remote URL")
+        raise click.UsageError("--recover requires a bucket: pass --remote URL")
     if recover and lost:
-        raise click.UsageError("--recover is for when all is lost, --lost DIR for one data directory of several")
+        raise click.UsageError(
+            "use --recover if the whole host is lost, or --lost DIR for one data directory, not both"
+        )
     if settings.is_archive and (take_over or recover or lost):
-        raise click.UsageError("an archive is only read: it takes nothing over and has lost nothing")
+        raise click.UsageError("--take-over, --recover and --lost do not apply to archive mode, which is read-only")
     if settings.is_watch and (take_over or recover or lost):
-        raise click.UsageError("what Kafka leads is Kafka's to say: nothing is taken over here, and nothing lost")
+        raise click.UsageError(
+            "--take-over, --recover and --lost do not apply to watch mode, where Kafka owns the logs"
+        )
     if not settings.is_watch and (settings.watch.kafka_config or settings.watch.bootstrap):
-        raise click.UsageError("--kafka-config and --bootstrap go with --mode watch")
-    return run(settings, read, take_over=take_over, recover=recover, lost=lost)
+        raise click.UsageError("--kafka-config and --bootstrap require --mode watch")
+    return run(settings, options, take_over=take_over, recover=recover, lost=lost)
 
 
 def run(
-    settings: Settings,
-    read: Callable[[], Settings],
-    *,
-    take_over: bool = False,
-    recover: bool = False,
-    lost: tuple[Path, ...] = (),
+    settings: Settings, options: Options, *, take_over: bool = False, recover: bool = False, lost: tuple[Path, ...] = ()
 ) -> int:
-    """Say what the settings mean, then serve until it ends; the exit code. *read* gives them as they are later on."""
+    """Log a summary of the settings, run the daemon, and return its exit code. A reload reads *options* again."""
     logs.to_stderr(settings.log_level)
     for line in explain(settings):
         log.info("%s", line)
@@ -129,7 +124,7 @@ def run(
             )
     return run_daemon(
         effective,
-        lambda: _with_stored_connection(read()),
+        lambda: _with_stored_connection(load(options, need_data=True)),
         take_over=take_over,
         recover=recover,
         lost=[path.absolute() for path in lost],
@@ -137,7 +132,7 @@ def run(
 
 
 def _with_stored_connection(settings: Settings) -> Settings:
-    """Startup opens the registry again, and reports any error with its remedy."""
+    """Apply the stored connection settings. Errors are ignored here, because startup reports them with a remedy."""
     from tierd.daemon.remote_binding import with_stored_remote
 
     try:

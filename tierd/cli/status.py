@@ -1,4 +1,4 @@
-"""`tierd status`: where each partition's data lies, from a running daemon or from its files."""
+"""`tierd status`: each partition's offsets and size in both tiers, from a running daemon or from its files."""
 
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -28,20 +28,18 @@ COLUMNS = (
     "oldest not copied",
     "waiting",
 )
-_NUMBERS = 7
-"""Columns below this one, but for the first, are numbers."""
-_OWNED = 4
-"""Partitions of a node that are named; `--json` has all."""
-_WIDEST, _MIN_WORDS = 40, 12
+_NUMERIC_COLUMNS = range(1, 7)
+_MAX_LISTED_PARTITIONS = 4  # per node; --json lists all
+_MAX_COLUMN_WIDTH, _MIN_TEXT_WIDTH = 40, 12
 
 
-@click.command("status")
+@click.command("status", epilog="Example: tierd status --data data")
 @place_options
 @json_option
 def status(config: Path | None, data: tuple[Path, ...], state: Path | None, as_json: bool) -> int:
-    """Show each partition's offsets and bytes in both tiers, and why the next segment is not copied.
+    """Show each partition's offsets and size in both tiers, and why its next segment is not copied yet.
 
-    Works whether tierd runs or not. Offsets are exclusive at the end; - and null mean unknown.
+    The daemon does not have to be running. End offsets are exclusive. Unknown values are shown as - (null in JSON).
     """
     settings = settings_at(config, data, state)
     try:
@@ -53,86 +51,88 @@ def status(config: Path | None, data: tuple[Path, ...], state: Path | None, as_j
     if as_json:
         print_json(document)
     else:
-        _show(document)
+        _print_status(document)
     return 0
 
 
-def _show(document: Mapping[str, Any]) -> None:
+def _print_status(document: Mapping[str, Any]) -> None:
     running = "running" if document["running"] else "not running"
     owner = f", epoch {_or_dash(document['epoch'])}, claim {_or_dash(document['claim'])}"
     if document["claim"] == ClaimState.NONE:
-        owner = ""  # a reader, or beside a Kafka cluster
+        owner = ""  # archive mode and watch mode do not claim the bucket
     click.echo(f"tierd {document['version']}, {running}{owner}")
     if document.get("trouble"):
         click.echo(document["trouble"])
-    for place in document.get("directories") or ():
-        if place["state"] == "offline":
-            click.echo(f"{place['path']} is offline, with {place['partitions']} partitions: {place['reason']}")
+    for directory in document.get("directories") or ():
+        if directory["state"] == "offline":
+            click.echo(
+                f"{directory['path']} is offline, with {directory['partitions']} partitions: {directory['reason']}"
+            )
     for node in document.get("fleet") or ():
-        click.echo(_node(node, time.time_ns() // 1_000_000))
-    rows = [_cells(row) for row in document["partitions"]]
+        click.echo(_format_node(node, time.time_ns() // 1_000_000))
+    rows = [_partition_cells(row) for row in document["partitions"]]
     console = Console()
     if console.is_terminal:
         console.print(table_of(rows))
     else:
-        for line in _lines(rows):
+        for line in _plain_table(rows):
             click.echo(line)
     for line in _notes(document):
         click.echo(line)
 
 
-def _node(node: Mapping[str, Any], now_ms: int) -> str:
-    """One tierd beside a Kafka cluster."""
-    waits = "nothing waits"
+def _format_node(node: Mapping[str, Any], now_ms: int) -> str:
+    """Format the report of one watch-mode instance."""
+    backlog = "no backlog"
     if node["waiting_segments"]:
-        since = age(now_ms - node["oldest_waiting_ms"])
-        waits = f"{node['waiting_segments']} segments wait ({size(node['waiting_bytes'])}, the oldest for {since})"
-    owns = ", ".join(node["owns"][:_OWNED]) or "nothing"
-    if len(node["owns"]) > _OWNED:
-        owns += f" and {len(node['owns']) - _OWNED} more"
-    said = f"node {node['node']} on {node['host']}, {age(now_ms - node['written_ms'])} ago: has {owns}; {waits}"
-    return f"{said}; {node['trouble']}" if node["trouble"] else said
+        oldest = age(now_ms - node["oldest_waiting_ms"])
+        backlog = f"{node['waiting_segments']} segments waiting ({size(node['waiting_bytes'])}, oldest {oldest})"
+    owned = ", ".join(node["owns"][:_MAX_LISTED_PARTITIONS]) or "nothing"
+    if len(node["owns"]) > _MAX_LISTED_PARTITIONS:
+        owned += f" and {len(node['owns']) - _MAX_LISTED_PARTITIONS} more"
+    line = f"node {node['node']} on {node['host']}, {age(now_ms - node['written_ms'])} ago: owns {owned}; {backlog}"
+    return f"{line}; {node['trouble']}" if node["trouble"] else line
 
 
 def table_of(rows: Sequence[Sequence[str]]) -> Table:
-    """As wide as the terminal: the numbers whole, the words around them wrapped."""
+    """Build a table that fits the terminal. Text columns are wrapped; numbers never are."""
     table = Table(box=None, pad_edge=False, header_style="bold")
     for number, name in enumerate(COLUMNS):
-        words = number in (0, len(COLUMNS) - 1)
+        is_text = number in (0, len(COLUMNS) - 1)
         table.add_column(
-            name if words else name.replace(" ", "\n"),
-            justify="right" if 0 < number < _NUMBERS else "left",
-            no_wrap=not words,
+            name if is_text else name.replace(" ", "\n"),
+            justify="right" if number in _NUMERIC_COLUMNS else "left",
+            no_wrap=not is_text,
             overflow="fold",
-            min_width=_MIN_WORDS if words else None,
+            min_width=_MIN_TEXT_WIDTH if is_text else None,
         )
     for row in rows:
         table.add_row(*map(escape, row))
     return table
 
 
-def _lines(rows: Sequence[Sequence[str]]) -> Iterator[str]:
-    """For a pipe, which has no width: nothing is cut, and one very long name does not push all other rows apart."""
+def _plain_table(rows: Sequence[Sequence[str]]) -> Iterator[str]:
+    """Format the table for a pipe. Nothing is truncated, and one long name does not widen the other rows."""
     table = [COLUMNS, *rows]
-    widths = [min(max(map(len, column)), _WIDEST) for column in zip(*table, strict=True)]
+    widths = [min(max(map(len, column)), _MAX_COLUMN_WIDTH) for column in zip(*table, strict=True)]
     for row in table:
-        cells = zip(row, widths, range(len(COLUMNS)), strict=True)
-        yield "  ".join(f"{text:{'>' if 0 < at < _NUMBERS else '<'}{width}}" for text, width, at in cells).rstrip()
+        cells = enumerate(zip(row, widths, strict=True))
+        yield "  ".join(f"{text:{'>' if i in _NUMERIC_COLUMNS else '<'}{width}}" for i, (text, width) in cells).rstrip()
 
 
 def _notes(document: Mapping[str, Any]) -> Iterator[str]:
-    """What no column has room for."""
+    """Yield the problems and notes that are printed below the table."""
     for problem in document.get("problems") or ():
         yield f"{problem['where']}: {problem['detail']}"
     bucket = document.get("bucket") or {"notes": (), "delete_refused": ()}
     yield from map(refused_line, bucket["delete_refused"])
     yield from (f"bucket: {note}" for note in bucket["notes"])
-    yield from _cleaning(document["partitions"])
+    yield from _compaction_summary(document["partitions"])
     if document.get("set_aside"):
-        yield f"{document['set_aside']} damaged files or parts of them were set aside at this start"
+        yield f"{document['set_aside']} corrupt files or parts of files were quarantined at startup"
 
 
-def _cells(row: Mapping[str, Any]) -> list[str]:
+def _partition_cells(row: Mapping[str, Any]) -> list[str]:
     offsets = [_or_dash(row[name]) for name in ("log_start", "local_start", "copied_to", "log_end")]
     waiting = row["waiting"]
     return [
@@ -145,15 +145,15 @@ def _cells(row: Mapping[str, Any]) -> list[str]:
     ]
 
 
-def _cleaning(rows: Iterable[Mapping[str, Any]]) -> Iterator[str]:
-    """One line about all compacted partitions."""
-    found = [(f"{row['topic']}-{row['partition']}", row["compaction"]) for row in rows if row.get("compaction")]
-    dirty = [(facts["dirty_bytes"], name, facts["dirty_ratio"]) for name, facts in found if facts["dirty_bytes"]]
+def _compaction_summary(rows: Iterable[Mapping[str, Any]]) -> Iterator[str]:
+    """Yield one summary line for all compacted partitions, if any of them has dirty bytes."""
+    compacted = [(f"{row['topic']}-{row['partition']}", row["compaction"]) for row in rows if row.get("compaction")]
+    dirty = [(stats["dirty_bytes"], name, stats["dirty_ratio"]) for name, stats in compacted if stats["dirty_bytes"]]
     if dirty:
         dirty_bytes, name, ratio = max(dirty)
         yield (
-            f"to be cleaned: {len(dirty)} of {len(found)} compacted partitions, most of it {name}'s: "
-            f"{size(dirty_bytes)}, {ratio:.0%} of what may be cleaned there"
+            f"compaction backlog: {len(dirty)} of {len(compacted)} compacted partitions; the largest is {name} with "
+            f"{size(dirty_bytes)}, {ratio:.0%} of its cleanable bytes"
         )
 
 

@@ -1,4 +1,4 @@
-"""A bucket as every reader sees it, for verbs that only read: nothing is kept, nothing is written there."""
+"""Opens a bucket read-only with a temporary catalog, for commands that need no state directory."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -19,11 +19,11 @@ from tierd.tiering.catalog import Catalog
 
 @contextmanager
 def survey(settings: Settings, url: str) -> Iterator[Survey]:
-    """Nothing has been looked at yet; its catalog goes with the block."""
+    """Yield a scanner that has not read the bucket yet. Its catalog is deleted when the block ends."""
     disk, clock = PosixDisk(), SystemClock()
     ring = load_ring(settings.remote.encryption.key_files)
-    plain = open_store(url, settings.remote, disk=disk, clock=clock)
-    bucket = replace(plain, store=ReadOnlyStore(plain.store), ring=ring)
+    writable = open_store(url, settings.remote, disk=disk, clock=clock)
+    bucket = replace(writable, store=ReadOnlyStore(writable.store), ring=ring)
     with TemporaryDirectory(prefix="tierd-") as folder:
         catalog = Catalog.open(Path(folder) / CATALOG)
         try:

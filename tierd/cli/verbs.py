@@ -1,4 +1,4 @@
-"""The report that `copy`, `evict` and `keys rotate` end with."""
+"""The final report of `tierd copy`, `tierd evict` and `tierd keys rotate`."""
 
 import click
 
@@ -6,17 +6,16 @@ from tierd.cli.client import Reply
 from tierd.cli.screen import print_json, size
 
 
-def report(done: str, reply: Reply, *, as_json: bool) -> None:
-    """Result: {outcome, detail, segments, bytes, left: [{topic, partition, reason, detail}],
-    planned: [{topic, partition, start, stop, segments, bytes}], failures: [{where, detail, ...}]}."""
+def report(label: str, reply: Reply, *, as_json: bool) -> None:
+    """Print the result of `copy`, `evict` or `keys rotate`. *label* says what happened to the segments."""
     result = reply.result
     if as_json:
         print_json(result)
         return
     for row in result["planned"]:
-        what = f"{row['segments']} segments, {size(row['bytes'])}"
-        click.echo(f"{row['topic']}-{row['partition']}: offsets {row['start']} to {row['stop'] - 1}: {what}")
-    click.echo(f"{done}: {result['segments']} segments, {size(result['bytes'])}")
+        contents = f"{row['segments']} segments, {size(row['bytes'])}"
+        click.echo(f"{row['topic']}-{row['partition']}: offsets {row['start']} to {row['stop'] - 1}: {contents}")
+    click.echo(f"{label}: {result['segments']} segments, {size(result['bytes'])}")
     if result["detail"] and all(row["detail"] != result["detail"] for row in result["left"]):
         click.echo(f"{result['outcome']}: {result['detail']}", err=True)
     for row in result["left"]:

@@ -1,4 +1,4 @@
-"""`tierd verify`: whether the bucket still has what it should have. Reads only; with a daemon or without one."""
+"""`tierd verify`: checks that the data in the bucket is complete and intact. It needs no daemon and only reads."""
 
 import sqlite3
 from collections.abc import Callable, Iterator, Mapping
@@ -16,7 +16,7 @@ from tierd.base.exits import Exit, exit_of
 from tierd.base.ids import Uuid
 from tierd.cli.arguments import Bytes, Percent
 from tierd.cli.client import Refused, ask
-from tierd.cli.places import json_option, place_options
+from tierd.cli.places import PLACE, json_option, place_options, set_option
 from tierd.cli.screen import print_json, size, verb_progress
 from tierd.config.load import Options, load
 from tierd.config.model import Settings
@@ -33,23 +33,20 @@ from tierd.tiering.verify.standing import PartitionReport, Standing
 from tierd.tiering.verify.verdicts import Range, Verdict
 
 _THREADS = 4
-_RANGES = 500
-"""So many ranges in one request to the daemon."""
+_RANGES_PER_REQUEST = 500
 
 
-@click.command("verify")
+@click.command("verify", epilog="Example: tierd verify --remote s3://my-bucket/logs/ --deep --sample 10%")
 @place_options
-@click.option(
-    "--remote", metavar="URL", help="A bucket, with or without a place here: s3://BUCKET/PREFIX/ or file:DIR."
-)
-@click.option("--set", "sets", metavar="KEY=VALUE", multiple=True, help="Any setting; may be repeated.")
-@click.option("--deep", is_flag=True, help="Read every byte: each batch's CRC, the indexes against the log.")
-@click.option("--sample", metavar="N%", type=Percent(), default="100", help="Look into N% of the segments only.")
-@click.option("--budget-requests", metavar="N", type=click.IntRange(min=1), help="Stop before more requests.")
-@click.option("--budget-bytes", metavar="N", type=Bytes(1), help="Stop before more bytes, such as 10GiB.")
-@click.option("--resume", metavar="FILE", type=click.Path(path_type=Path), help="Keep here how far it has come.")
-@click.option("--heal", is_flag=True, help="Let the daemon copy again what is damaged, where its disk has it.")
-@click.option("--anew", is_flag=True, help="Begin again, though the last one is not finished.")
+@click.option("--remote", metavar="URL", help="Bucket URL; no local state is needed.")
+@set_option
+@click.option("--deep", is_flag=True, help="Read all data, and check every batch's CRC and the indexes.")
+@click.option("--sample", metavar="N%", type=Percent(), default="100", help="Check only N% of the segments.")
+@click.option("--budget-requests", metavar="N", type=click.IntRange(min=1), help="Make at most N requests.")
+@click.option("--budget-bytes", metavar="N", type=Bytes(1), help="Read at most N bytes, such as 10GiB.")
+@click.option("--resume", metavar="FILE", type=PLACE, help="Save progress to FILE and resume from it on the next run.")
+@click.option("--heal", is_flag=True, help="Make the daemon re-upload corrupt segments that are still local.")
+@click.option("--anew", is_flag=True, help="Start over instead of resuming an unfinished run.")
 @json_option
 def verify(
     config: Path | None,
@@ -69,74 +66,80 @@ def verify(
     """Check that the archive is complete and intact, and print a verdict for each range of offsets.
 
     By default only metadata is checked: object sizes, manifests, record counts, leader epochs, topic files, and the
-    checksums that the server reports. --deep reads every record batch. Nothing is written to the bucket. A run that
-    reaches its budget is resumed by the next one. The exit code is 1 if there is a FAILURE.
+    checksums that the server reports. --deep reads every record batch. Nothing is written to the bucket. If a run
+    reaches its budget, the next run resumes where it stopped.
+
+    Exits with 1 if any verdict is FAILURE.
     """
     if heal and not (data or state or config):
-        raise click.UsageError("--heal goes with the place of a tierd that runs: --data, --state or -c")
-    with _settings(Options(config=config, data=data, state=state, remote=remote, sets=sets)) as (settings, here):
+        raise click.UsageError("--heal requires a running tierd: pass --data, --state or -c")
+    with _load_settings(Options(config=config, data=data, state=state, remote=remote, sets=sets)) as (
+        settings,
+        has_state,
+    ):
         url = settings.remote.url
         if url is None:
-            raise Usage("say which bucket: --remote URL, or the place of a tierd that has one")
-        file = resume or (settings.state_dir / VERIFY if here else None)
-        report = _look(
+            raise Usage("no bucket given: pass --remote URL, or the --data, --state or -c of a tierd with a bucket")
+        file = resume or (settings.state_dir / VERIFY if has_state else None)
+        report = _run_verification(
             settings,
             Standing(url=url, deep=deep, percent=sample),
             Budget(budget_requests, budget_bytes),
             file,
             anew=anew,
-            local=_local_state(settings) if here and remote is None else None,
+            local=_local_state(settings) if has_state and remote is None else None,
         )
     if as_json:
-        print_json(document(report))
+        print_json(_document(report))
     else:
-        _show(report, resumable=file is not None)
+        _print_report(report, resumable=file is not None)
     if heal:
         try:
             _heal(report, settings.control_socket)
-        except TierdError as error:  # the report is on stdout: an error's document behind it would make both unreadable
+        except TierdError as error:  # Do not let main print a second JSON document after the report.
             click.echo(f"tierd: {error}", err=True)
             return error.exit if isinstance(error, Refused) else exit_of(error)
     return Exit.FAILED if report.verdict is Verdict.FAILURE else Exit.DONE
 
 
 def _heal(report: Report, socket: Path) -> None:
-    """Tell the daemon where the failures are: it reads those segments itself before it believes it."""
+    """Send the failed ranges to the daemon, which reads those segments itself before it repairs them."""
     segments = 0
-    for one in report.standing.reports:
-        bad = [[found.start, found.stop] for found in one.ranges if found.verdict is Verdict.FAILURE]
-        for at in range(0, len(bad), _RANGES):
-            some = bad[at : at + _RANGES]
-            reply = ask(socket, "look_into", topic_id=str(one.topic_id), partition=one.partition, ranges=some)
+    for partition in report.standing.reports:
+        failed = [[checked.start, checked.stop] for checked in partition.ranges if checked.verdict is Verdict.FAILURE]
+        for start in range(0, len(failed), _RANGES_PER_REQUEST):
+            ranges = failed[start : start + _RANGES_PER_REQUEST]
+            reply = ask(
+                socket, "look_into", topic_id=str(partition.topic_id), partition=partition.partition, ranges=ranges
+            )
             segments += reply.result["segments"]
-    click.echo(f"the daemon reads {segments} segments again; `tierd status` names what stays lost", err=True)
+    click.echo(f"the daemon is rechecking {segments} segments; `tierd status` lists any it cannot repair", err=True)
 
 
 @contextmanager
-def _settings(options: Options) -> Iterator[tuple[Settings, bool]]:
-    """The settings, and whether there is a state directory; with a URL alone nothing here is looked at."""
+def _load_settings(options: Options) -> Iterator[tuple[Settings, bool]]:
+    """Yield the settings and whether a state directory exists. With only --remote, no local file is read."""
     if options.data or options.state or options.config or options.remote is None:
         settings = _with_stored_remote(load(options))
         yield settings, settings.state_dir.is_dir()
         return
-    with TemporaryDirectory(prefix="tierd-") as nowhere:
-        alone = Options(state=Path(nowhere), remote=options.remote, sets=options.sets)
-        yield load(alone), False
+    with TemporaryDirectory(prefix="tierd-") as empty_state:
+        yield load(Options(state=Path(empty_state), remote=options.remote, sets=options.sets)), False
 
 
 def _with_stored_remote(settings: Settings) -> Settings:
-    from tierd.daemon.remote_binding import with_stored_remote  # heavy, and not needed without a state directory
+    from tierd.daemon.remote_binding import with_stored_remote  # slow to import
 
     try:
         return with_stored_remote(settings)
     except (StartRefused, OSError):
         if settings.remote.url is None:
             raise
-        return settings  # a bucket that is named can be verified although the registry is unreadable
+        return settings  # a bucket given by URL can be verified even if the registry is unreadable
 
 
 def _local_state(settings: Settings) -> LocalState | None:
-    from tierd.tiering.opening import HELD_EPOCH  # heavy, and not needed without a state directory
+    from tierd.tiering.opening import HELD_EPOCH  # slow to import
 
     path = settings.state_dir / CATALOG
     if not path.exists():
@@ -145,11 +148,11 @@ def _local_state(settings: Settings) -> LocalState | None:
         with closing(Catalog.open(path)) as catalog:
             return read_local_state(catalog, is_owner=catalog.get(HELD_EPOCH) is not None)
     except (TierdError, OSError, sqlite3.Error) as error:
-        click.echo(f"the bucket is not compared with the local catalog: {error}", err=True)
+        click.echo(f"cannot compare the bucket with the local catalog: {error}", err=True)
         return None
 
 
-def _look(
+def _run_verification(
     settings: Settings,
     fresh: Standing,
     budget: Budget,
@@ -160,88 +163,102 @@ def _look(
 ) -> Report:
     clock, disk = SystemClock(), PosixDisk()
 
-    def keep(now: Standing) -> None:
+    def keep(checkpoint: Standing) -> None:
         if file is not None:
-            standing.keep(disk, file, now)
+            standing.keep(disk, file, checkpoint)
 
-    kept = None if file is None else standing.load(file)
+    saved = None if file is None else standing.load(file)
     ring = load_ring(settings.remote.encryption.key_files)
     bucket = replace(open_store(fresh.url, settings.remote, disk=disk, clock=clock), ring=ring)
     try:
         with verb_progress("verify") as show:
-            begun = standing.begin(kept, fresh, anew=anew)
+            initial = standing.begin(saved, fresh, anew=anew)
             return Verify(
                 bucket,
                 clock,
-                begun,
+                initial,
                 budget=budget,
                 threads=_THREADS,
                 keep=keep,
-                report=_shown(show),
+                report=_progress_callback(show),
                 local=local,
             ).run()
     finally:
         bucket.store.close()
 
 
-def _shown(show: Callable[[Mapping[str, Any]], None]) -> Callable[[Progress], None]:
-    def report(now: Progress) -> None:
-        facts = {"segments_done": now.segments_done, "segments": now.segments, "bytes_done": now.bytes_done}
-        show({**facts, "bytes": None, "detail": now.detail})
+def _progress_callback(show: Callable[[Mapping[str, Any]], None]) -> Callable[[Progress], None]:
+    def report(progress: Progress) -> None:
+        counts = {
+            "segments_done": progress.segments_done,
+            "segments": progress.segments,
+            "bytes_done": progress.bytes_done,
+        }
+        show({**counts, "bytes": None, "detail": progress.detail})
 
     return report
 
 
-def document(report: Report) -> dict[str, Any]:
-    """What --json prints; ends are exclusive."""
-    now = report.standing
+def _document(report: Report) -> dict[str, Any]:
+    """Return the --json document. End offsets are exclusive."""
+    checkpoint = report.standing
     return {
-        "url": now.url,
+        "url": checkpoint.url,
         "archive_id": report.archive_id,
-        "deep": now.deep,
-        "sample_percent": now.percent,
+        "deep": checkpoint.deep,
+        "sample_percent": checkpoint.percent,
         "verdict": report.verdict,
         "complete": report.complete,
-        "requests": now.requests,
-        "bytes": now.bytes,
+        "requests": checkpoint.requests,
+        "bytes": checkpoint.bytes,
         "problems": list(report.problems),
         "warnings": list(report.warnings),
-        "partitions": [_partition(one) for one in now.reports],
+        "partitions": [_partition_row(partition) for partition in checkpoint.reports],
     }
 
 
-def _partition(one: PartitionReport) -> dict[str, Any]:
-    facts = {name: getattr(one, name) for name in ("topic", "partition", "log_start", "copied_to", "segments")}
-    ranges = [asdict(found) for found in one.ranges]
-    rest = {"topic_id": str(one.topic_id), "looked_into": one.looked_into, "verdict": one.verdict, "ranges": ranges}
-    return facts | rest
+def _partition_row(report: PartitionReport) -> dict[str, Any]:
+    fields = {name: getattr(report, name) for name in ("topic", "partition", "log_start", "copied_to", "segments")}
+    ranges = [asdict(checked) for checked in report.ranges]
+    rest = {
+        "topic_id": str(report.topic_id),
+        "looked_into": report.looked_into,
+        "verdict": report.verdict,
+        "ranges": ranges,
+    }
+    return fields | rest
 
 
-def _show(report: Report, *, resumable: bool) -> None:
-    now = report.standing
+def _print_report(report: Report, *, resumable: bool) -> None:
+    checkpoint = report.standing
     for problem in report.problems:
         click.echo(f"{Verdict.FAILURE}: {problem}")
     for warning in report.warnings:
         click.echo(f"{Verdict.WARNING}: {warning}")
     ids: dict[str, set[Uuid]] = {}
-    for one in now.reports:
-        ids.setdefault(one.topic, set()).add(one.topic_id)
-    for one in now.reports:
-        which = f" (topic id {one.topic_id})" if len(ids[one.topic]) > 1 else ""  # of two that had one name
-        for found in one.ranges:
-            click.echo(f"{one.topic}-{one.partition}{which}: {_words(found)}")
-    segments, looked_into = sum(one.segments for one in now.reports), sum(one.looked_into for one in now.reports)
-    scope = "checked with their records" if now.deep else "checked by metadata only (--deep reads the records)"
-    click.echo(
-        f"{report.verdict}: {len(now.reports)} partitions, {looked_into} of {segments} segments {scope},"
-        f" {now.requests} requests, {size(now.bytes)}"
+    for partition in checkpoint.reports:
+        ids.setdefault(partition.topic, set()).add(partition.topic_id)
+    for partition in checkpoint.reports:
+        suffix = (
+            f" (topic id {partition.topic_id})" if len(ids[partition.topic]) > 1 else ""
+        )  # the topic name was reused
+        for checked in partition.ranges:
+            click.echo(f"{partition.topic}-{partition.partition}{suffix}: {_format_range(checked)}")
+    segments, checked_count = (
+        sum(partition.segments for partition in checkpoint.reports),
+        sum(partition.looked_into for partition in checkpoint.reports),
     )
-    if now.cursor is not None:
-        at = f"{now.cursor.topic}-{now.cursor.partition}, offset {now.cursor.offset}"
-        then = "the same command goes on from there" if resumable else "--resume FILE would go on from there"
-        click.echo(f"not complete: the budget ended at {at}; {then}", err=True)
+    scope = "checked with their records" if checkpoint.deep else "checked by metadata only (--deep reads the records)"
+    click.echo(
+        f"{report.verdict}: {len(checkpoint.reports)} partitions, {checked_count} of {segments} segments {scope},"
+        f" {checkpoint.requests} requests, {size(checkpoint.bytes)}"
+    )
+    if checkpoint.cursor is not None:
+        position = f"{checkpoint.cursor.topic}-{checkpoint.cursor.partition}, offset {checkpoint.cursor.offset}"
+        hint = "repeat the command to continue" if resumable else "use --resume FILE to be able to continue"
+        click.echo(f"incomplete: the budget ran out at {position}; {hint}", err=True)
 
 
-def _words(found: Range) -> str:
-    what = f"{found.verdict}: offsets {found.start} to {found.stop - 1}"
-    return f"{what}: {'; '.join(found.reasons)}" if found.reasons else what
+def _format_range(checked: Range) -> str:
+    line = f"{checked.verdict}: offsets {checked.start} to {checked.stop - 1}"
+    return f"{line}: {'; '.join(checked.reasons)}" if checked.reasons else line

@@ -1,4 +1,4 @@
-"""`tierd why`: the one reason that a segment is not copied, is still on the disk, or is still in the bucket."""
+"""`tierd why`: explains why a segment is not copied, not evicted, or not deleted from the bucket."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -12,19 +12,19 @@ from tierd.cli.client import NotRunning, ask
 from tierd.cli.places import has_files, json_option, place_options, settings_at
 from tierd.cli.screen import print_json, size
 
-QUESTIONS = {
-    "copy": ("are not in the bucket", "all that is there to copy is in the bucket"),
-    "local": ("are still on the disk", "nothing is on the disk"),
+_MESSAGES = {
+    "copy": ("are not in the bucket", "everything is copied to the bucket"),
+    "local": ("are still on local disk", "nothing is on local disk"),
     "remote": ("are still in the bucket", "nothing is in the bucket"),
 }
-"""What is said of the segment, and what when there is none."""
+"""For each question: the state of the affected offsets, and the message if there are none."""
 
 
-@click.command("why")
+@click.command("why", epilog="Example: tierd why orders-0 --data data --local")
 @click.argument("partition", metavar="TOPIC-PARTITION", type=Partition())
 @place_options
-@click.option("--local", "question", flag_value="local", help="Why the oldest segment on the disk is still there.")
-@click.option("--remote", "question", flag_value="remote", help="Why the oldest in the bucket is not deleted.")
+@click.option("--local", "question", flag_value="local", help="Explain why the oldest local segment is not evicted.")
+@click.option("--remote", "question", flag_value="remote", help="Explain why the oldest remote segment is not deleted.")
 @json_option
 def why(
     partition: tuple[str, int],
@@ -34,10 +34,7 @@ def why(
     question: str | None,
     as_json: bool,
 ) -> int:
-    """Say why the next segment of a partition is not copied: the reason, the fact behind it, and what to do next.
-
-    With --local why the oldest segment on the disk is still there, with --remote why the oldest in the bucket is.
-    """
+    """Explain why the next segment of a partition is not copied: the reason, the details, and what to do."""
     question = question or "copy"
     settings = settings_at(config, data, state)
     topic, number = partition
@@ -51,21 +48,21 @@ def why(
         answers = explain_offline(settings, TopicPartition(topic, number))
     failures = answers.get("failures")
     if as_json:
-        found = {"question": question, "why": answers[question], "failures": failures}
-        print_json({"topic": topic, "partition": number, **found})
+        fields = {"question": question, "why": answers[question], "failures": failures}
+        print_json({"topic": topic, "partition": number, **fields})
         return 0
-    _show(f"{topic}-{number}", question, answers[question])
+    _print_answer(f"{topic}-{number}", question, answers[question])
     for failure in failures or ():
         click.echo(f"failing: {failure['where']}: {failure['detail']}")
     return 0
 
 
-def _show(name: str, question: str, found: Mapping[str, Any] | None) -> None:
-    what, nothing = QUESTIONS[question]
-    if found is None:
-        click.echo(f"{name}: {nothing}")
+def _print_answer(name: str, question: str, answer: Mapping[str, Any] | None) -> None:
+    state, if_empty = _MESSAGES[question]
+    if answer is None:
+        click.echo(f"{name}: {if_empty}")
         return
-    if found["start"] is not None:
-        click.echo(f"{name}: offsets {found['start']} to {found['stop'] - 1} ({size(found['bytes'])}) {what}")
-    click.echo(f"reason: {found['reason']}: {found['detail']}")
-    click.echo(f"next: {found['next']}")
+    if answer["start"] is not None:
+        click.echo(f"{name}: offsets {answer['start']} to {answer['stop'] - 1} ({size(answer['bytes'])}) {state}")
+    click.echo(f"reason: {answer['reason']}: {answer['detail']}")
+    click.echo(f"next: {answer['next']}")

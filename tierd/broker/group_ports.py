@@ -1,4 +1,4 @@
-"""What groups need of the broker (`groups.ports`): topic ids, who coordinates, and answers that wait for the disk."""
+"""Adapters between the broker and the coordinators: topic lookup, coordinator lookup and waiting for fsync."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -15,10 +15,10 @@ from tierd.wire.header import RequestHeader
 
 
 def once_settled(table: Mapping[ApiKey, Handler], topic: InternalTopic) -> dict[ApiKey, Handler]:
-    """The same handlers; what they answer waits for what they have appended. A failing disk closes the connection."""
+    """Wrap each handler so that it responds only once its appends are durable. A disk error closes the connection."""
 
-    def settling(handler: Handler) -> Handler:
-        async def answer(header: RequestHeader, request: Any) -> Mapping[str, object]:
+    def wrap(handler: Handler) -> Handler:
+        async def handle(header: RequestHeader, request: Any) -> Mapping[str, object]:
             fields = await handler(header, request)
             try:
                 await topic.settled()
@@ -26,37 +26,37 @@ def once_settled(table: Mapping[ApiKey, Handler], topic: InternalTopic) -> dict[
                 raise CloseQuietly from error
             return fields
 
-        return answer
+        return handle
 
-    return {key: settling(handler) for key, handler in table.items()}
+    return {key: wrap(handler) for key, handler in table.items()}
 
 
 class TopicIds:
-    """Looks up what offsets are committed for."""
+    """Implements `TopicLookup` on the broker's partitions."""
 
     def __init__(self, partitions: Partitions) -> None:
         self._partitions = partitions
 
     def topic_id(self, topic: str, partition: int) -> Uuid | None:
-        found = self._partitions.get(topic, partition)
-        if found is None:
+        state = self._partitions.get(topic, partition)
+        if state is None:
             return None
-        return found.id.topic_id if found.has_id else NO_ID
+        return state.id.topic_id if state.has_id else NO_ID
 
     def layout(self, topic: str) -> Layout | None:
-        found = self._partitions.topic(topic)
-        return None if found is None else Layout(found.id, found.row.partitions)
+        entry = self._partitions.topic(topic)
+        return None if entry is None else Layout(entry.id, entry.row.partitions)
 
     def names(self) -> list[str]:
         return [topic.name for topic in self._partitions.topics()]
 
     def name_of(self, topic_id: Uuid) -> str | None:
-        found = self._partitions.topic_by_id(topic_id)
-        return None if found is None else found.name
+        entry = self._partitions.topic_by_id(topic_id)
+        return None if entry is None else entry.name
 
 
 class OneNode:
-    """Coordinator of every group and transactional id."""
+    """Implements `CoordinatorLocator`: this node coordinates every group and transactional id."""
 
     def __init__(self, node_id: int, advertised: Advertised) -> None:
         self._node_id = node_id

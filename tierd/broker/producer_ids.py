@@ -1,7 +1,7 @@
-"""Ids for idempotent and transactional producers, never given twice.
+"""Allocation of producer ids for idempotent and transactional producers. No id is issued twice.
 
-An id lies above every id in the snapshots and logs that are there and is never below this start's time in ms << 16,
-so that ids stay unique even when the registry was lost. A block is persisted before its first id is given.
+Every id is greater than those in the local snapshots and logs, and at least the startup time in ms << 16, so ids stay
+unique even if the registry is lost. Each block of ids is persisted before its first id is issued.
 """
 
 import asyncio
@@ -14,27 +14,27 @@ from tierd.base.errors import DiskFull
 from tierd.broker.registry import Registry
 
 BLOCK = 1000
-_FEW = 100
-"""With fewer left the next block is fetched before the next id is given."""
+_PREFETCH_THRESHOLD = 100
+"""When fewer ids than this remain, `prefetch` allocates the next block."""
 _KEY = "producer.ids.next"
 _TIME_SHIFT = 16
 _MARGIN_MS = 3_600_000
-"""236 billion ids: more than a run gives out."""
+"""Corresponds to 236 billion ids, more than one run issues."""
 
 
-def stay_above(registry: Registry, begun_ms: int) -> None:
-    """What a run that began at *begun_ms* by its host's clock has given out, no later one gives again: that run's
-    registry is lost, and this host's clock may be behind. Raises DiskFull, OSError."""
-    least = (begun_ms + _MARGIN_MS) << _TIME_SHIFT
-    if int(registry.get(_KEY) or 0) < least:
-        registry.put(_KEY, str(least))
+def stay_above(registry: Registry, started_ms: int) -> None:
+    """Skip the ids of an earlier run that started at *started_ms* by its own host's clock. That run's registry is lost,
+    and this host's clock may be behind. Raise DiskFull or OSError on failure."""
+    min_id = (started_ms + _MARGIN_MS) << _TIME_SHIFT
+    if int(registry.get(_KEY) or 0) < min_id:
+        registry.put(_KEY, str(min_id))
 
 
 class ProducerIds:
-    """Gives them out. Loop thread only."""
+    """Issues producer ids from blocks reserved in the registry. Event loop thread only."""
 
     def __init__(self, registry: Registry, clock: Clock, largest_seen: Callable[[], int | None]) -> None:
-        """*largest_seen* gives the largest id in the logs; asked once, before the first id."""
+        """*largest_seen* returns the largest producer id in the logs. It is called once, before the first id."""
         self._registry = registry
         self._floor = clock.now_ms() << _TIME_SHIFT
         self._largest_seen = largest_seen
@@ -43,37 +43,36 @@ class ProducerIds:
         self._persisting = threading.Lock()
 
     async def ready(self) -> None:
-        """Return when there are ids that `next_id` gives without a wait for the disk, if there can be any."""
-        if self._stop - self._next < _FEW:
+        """Reserve a block off the event loop if needed, so that `next_id` does not block on the disk."""
+        if self._stop - self._next < _PREFETCH_THRESHOLD:
             async with self._fetching:
-                if self._stop - self._next < _FEW:
-                    with suppress(DiskFull, OSError):  # `next_id` says it, to those who need one
-                        self._add(await asyncio.to_thread(self._persist_block, self._least()))
+                if self._stop - self._next < _PREFETCH_THRESHOLD:
+                    with suppress(DiskFull, OSError):  # `next_id` raises the error to callers that need an id
+                        self._use_block(await asyncio.to_thread(self._persist_block, self._min_id()))
 
     def next_id(self) -> int:
-        """A new id; without `ready` before it, or when very many ask at once, it waits for the disk.
+        """Return a new id. This blocks on the disk if `prefetch` was not called or the block has run out since.
 
-        Raises DiskFull, OSError when a new block cannot be persisted.
+        Raise DiskFull or OSError if a new block cannot be persisted.
         """
         if self._next == self._stop:
-            self._add(self._persist_block(self._least()))
-        given = self._next
+            self._use_block(self._persist_block(self._min_id()))
+        producer_id = self._next
         self._next += 1
-        return given
+        return producer_id
 
-    def _least(self) -> int:
-        """No id below it may be given."""
+    def _min_id(self) -> int:
         return self._stop or max(self._floor, (self._largest_seen() or 0) + 1)
 
-    def _persist_block(self, least: int) -> int:
-        """The first id of a block that is ours alone. Any thread."""
+    def _persist_block(self, min_id: int) -> int:
+        """Reserve a block in the registry and return its first id. Thread-safe."""
         with self._persisting:
-            start = max(int(self._registry.get(_KEY) or 0), least)
+            start = max(int(self._registry.get(_KEY) or 0), min_id)
             self._registry.put(_KEY, str(start + BLOCK))
             return start
 
-    def _add(self, start: int) -> None:
-        """What is left of another block is given up."""
+    def _use_block(self, start: int) -> None:
+        """Extend the current block if the new one is adjacent; otherwise discard its remaining ids."""
         if start != self._stop:
             self._next = start
         self._stop = start + BLOCK

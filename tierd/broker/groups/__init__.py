@@ -1,1 +1,1 @@
-"""The classic group protocol: who is in a consumer group, who reads what, and how far each has come."""
+"""The group coordinator: group membership, partition assignment and committed offsets."""

@@ -1,6 +1,6 @@
-"""What administrators ask of groups: ListGroups, DescribeGroups, DeleteGroups, OffsetDelete.
+"""Handlers for ListGroups, DescribeGroups, DeleteGroups and OffsetDelete.
 
-Offsets may be kept under a name that no consumer ever joined; such a group is empty and has no protocol.
+A group id that has offsets but was never joined is reported as an empty group without a protocol type.
 """
 
 from collections.abc import Iterator
@@ -22,14 +22,14 @@ from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader
 
 _CLASSIC, _CONSUMER = "classic", "consumer"
-_A_TURN: Final = 50
-"""Groups of one request looked at before others are served; named more than once, they are shown once."""
-_SAYS_NOT_FOUND_FROM: Final = 6
-"""DescribeGroups: before, a group that is not there is a dead one."""
+_YIELD_EVERY: Final = 50
+"""Groups processed before yielding to the event loop."""
+_NOT_FOUND_VERSION: Final = 6
+"""Earlier versions of DescribeGroups report an unknown group as Dead."""
 
 
 class GroupAdmin:
-    """One method per API; each gets a decoded request and gives the fields of its answer."""
+    """Each method takes a decoded request and returns the fields of its response."""
 
     def __init__(self, coordinator: Coordinator, topics: Topics) -> None:
         self._coordinator = coordinator
@@ -44,23 +44,23 @@ class GroupAdmin:
         }
 
     async def list(self, header: RequestHeader, request: Any) -> Fields:
-        """All groups, or those of the states and types asked for; neither is told by case."""
+        """List all groups that match the state and type filters, which are case-insensitive."""
         states = {state.lower() for state in getattr(request, "states_filter", ())}
         types = {kind.lower() for kind in getattr(request, "types_filter", ())}
         try:
             shards = await self._coordinator.load_all()
         except NotReady:
             return {"error_code": ErrorCode.COORDINATOR_NOT_AVAILABLE, "groups": ()}
-        rows = [row for shard in shards for row in _listed(shard)]
-        shown = [row for row in rows if not types or row["group_type"] in types]
-        shown = [row for row in shown if not states or row["group_state"].lower() in states]
-        return {"error_code": ErrorCode.NONE, "groups": shown}
+        rows = [row for shard in shards for row in _list_rows(shard)]
+        matching = [row for row in rows if not types or row["group_type"] in types]
+        matching = [row for row in matching if not states or row["group_state"].lower() in states]
+        return {"error_code": ErrorCode.NONE, "groups": matching}
 
     async def describe(self, header: RequestHeader, request: Any) -> Fields:
         operations = GROUP_OPERATIONS if getattr(request, "include_authorized_operations", False) else NOT_ASKED
         groups = [
             {**await self._describe(group_id, header.version), "authorized_operations": operations}
-            async for group_id in in_turns(dict.fromkeys(request.groups), _A_TURN)
+            async for group_id in in_turns(dict.fromkeys(request.groups), _YIELD_EVERY)
         ]
         return {"groups": groups}
 
@@ -71,19 +71,19 @@ class GroupAdmin:
             return {"group_id": group_id, "error_code": ErrorCode.COORDINATOR_NOT_AVAILABLE}
         group = shard.groups.get(group_id)
         if group is not None:
-            return _described(group)
+            return _describe_classic(group)
         if group_id not in shard.consumers and shard.keeps_offsets(group_id):
             return {"group_id": group_id, "group_state": State.EMPTY.value}
         missing: Fields = {"group_id": group_id, "group_state": State.DEAD.value}
-        if version < _SAYS_NOT_FOUND_FROM:
+        if version < _NOT_FOUND_VERSION:
             return missing
-        why = "is not a classic group" if group_id in shard.consumers else "not found"
-        return {**missing, "error_code": ErrorCode.GROUP_ID_NOT_FOUND, "error_message": f"Group {group_id} {why}."}
+        reason = "is not a classic group" if group_id in shard.consumers else "not found"
+        return {**missing, "error_code": ErrorCode.GROUP_ID_NOT_FOUND, "error_message": f"Group {group_id} {reason}."}
 
     async def delete(self, header: RequestHeader, request: Any) -> Fields:
-        """Only groups without members go, and their offsets with them."""
-        each = in_turns(request.groups_names, _A_TURN)
-        rows = [{"group_id": name, "error_code": await self._delete(name)} async for name in each]
+        """Delete groups and their offsets. A group that has members cannot be deleted."""
+        names = in_turns(request.groups_names, _YIELD_EVERY)
+        rows = [{"group_id": name, "error_code": await self._delete(name)} async for name in names]
         return {"results": rows}
 
     async def _delete(self, group_id: str) -> ErrorCode:
@@ -103,36 +103,38 @@ class GroupAdmin:
         return ErrorCode.NONE
 
     async def delete_offsets(self, header: RequestHeader, request: Any) -> Fields:
-        """Of topics that no member reads; that there was none to delete is no error."""
+        """Delete offsets of topics that no member subscribes to. A missing offset is not an error."""
         try:
             shard = await self._coordinator.shard(request.group_id)
         except NotReady:
             return {"error_code": ErrorCode.COORDINATOR_NOT_AVAILABLE}
-        refusal = _may_delete_offsets(shard, request.group_id)
-        if refusal is not ErrorCode.NONE:
-            return {"error_code": refusal}
+        group_error = _check_offset_delete(shard, request.group_id)
+        if group_error is not ErrorCode.NONE:
+            return {"error_code": group_error}
         known = shard.offsets_of(request.group_id)
         errors = {
-            (topic.name, part.partition_index): self._refusal(shard, request.group_id, topic.name, part.partition_index)
+            (topic.name, part.partition_index): self._check_partition(
+                shard, request.group_id, topic.name, part.partition_index
+            )
             for topic in request.topics
             for part in topic.partitions
         }
-        wished = [CommitKey(request.group_id, *place) for place, error in errors.items() if error is ErrorCode.NONE]
+        keys = [CommitKey(request.group_id, *tp) for tp, error in errors.items() if error is ErrorCode.NONE]
         try:
-            self._coordinator.forget(shard, [key for key in wished if key in known])
+            self._coordinator.forget(shard, [key for key in keys if key in known])
         except NotReady:
             return {"error_code": ErrorCode.COORDINATOR_NOT_AVAILABLE}
-        return {"error_code": ErrorCode.NONE, "topics": [_deleted(topic, errors) for topic in request.topics]}
+        return {"error_code": ErrorCode.NONE, "topics": [_topic_result(topic, errors) for topic in request.topics]}
 
-    def _refusal(self, shard: Shard, group_id: str, topic: str, index: int) -> ErrorCode:
+    def _check_partition(self, shard: Shard, group_id: str, topic: str, index: int) -> ErrorCode:
         if self._topics.topic_id(topic, index) is None:
             return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
         consumers = shard.consumers.get(group_id)
-        read = consumers.reads(topic) if consumers is not None else reads(shard.groups.get(group_id), topic)
-        return ErrorCode.GROUP_SUBSCRIBED_TO_TOPIC if read else ErrorCode.NONE
+        subscribed = consumers.reads(topic) if consumers is not None else reads(shard.groups.get(group_id), topic)
+        return ErrorCode.GROUP_SUBSCRIBED_TO_TOPIC if subscribed else ErrorCode.NONE
 
 
-def _listed(shard: Shard) -> Iterator[dict[str, str]]:
+def _list_rows(shard: Shard) -> Iterator[dict[str, str]]:
     for group_id in shard.names():
         group, consumers = shard.groups.get(group_id), shard.consumers.get(group_id)
         state = (State.EMPTY if group is None else group.state).value
@@ -144,19 +146,19 @@ def _listed(shard: Shard) -> Iterator[dict[str, str]]:
         }
 
 
-def _described(group: Group) -> Fields:
-    """What members said of the protocol is shown once it is settled."""
+def _describe_classic(group: Group) -> Fields:
+    """Describe a classic group. The protocol and member metadata are included only while it is Stable."""
     protocol = group.protocol if group.state is State.STABLE else None
     return {
         "group_id": group.id,
         "group_state": group.state.value,
         "protocol_type": group.protocol_type or "",
         "protocol_data": protocol or "",
-        "members": [_member(member, protocol) for member in group.members.values()],
+        "members": [_describe_member(member, protocol) for member in group.members.values()],
     }
 
 
-def _member(member: Member, protocol: str | None) -> Fields:
+def _describe_member(member: Member, protocol: str | None) -> Fields:
     return {
         "member_id": member.id,
         "group_instance_id": member.instance_id,
@@ -167,17 +169,17 @@ def _member(member: Member, protocol: str | None) -> Fields:
     }
 
 
-def _may_delete_offsets(shard: Shard, group_id: str) -> ErrorCode:
+def _check_offset_delete(shard: Shard, group_id: str) -> ErrorCode:
     group = shard.groups.get(group_id)
     if group is None:
         known = group_id in shard.consumers or shard.offsets_of(group_id)
         return ErrorCode.NONE if known else ErrorCode.GROUP_ID_NOT_FOUND
     if group.state is not State.EMPTY and group.protocol_type != CONSUMER:
-        return ErrorCode.NON_EMPTY_GROUP  # nobody knows what its members read
+        return ErrorCode.NON_EMPTY_GROUP  # the subscriptions of other protocol types are opaque
     return ErrorCode.NONE
 
 
-def _deleted(topic: Any, errors: dict[tuple[str, int], ErrorCode]) -> Fields:
+def _topic_result(topic: Any, errors: dict[tuple[str, int], ErrorCode]) -> Fields:
     indexes = [part.partition_index for part in topic.partitions]
     rows = [{"partition_index": index, "error_code": errors[topic.name, index]} for index in indexes]
     return {"name": topic.name, "partitions": rows}

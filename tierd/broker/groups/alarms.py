@@ -1,4 +1,4 @@
-"""Who is to be looked at when: one timer of the loop, whatever the number of those who wait for their time."""
+"""A queue of deadlines that uses a single event loop timer, however many entries it has."""
 
 import asyncio
 import heapq
@@ -6,34 +6,33 @@ import itertools
 from collections.abc import Callable, Iterator
 from typing import Generic, TypeVar
 
-Who = TypeVar("Who")
+Item = TypeVar("Item")
 
 
-class Alarms(Generic[Who]):
-    """Loop thread only. Nothing is taken back: whoever is no longer of interest when its time comes is passed over."""
+class Alarms(Generic[Item]):
+    """Entries cannot be cancelled; the caller ignores stale ones when they are due. Event loop thread only."""
 
-    def __init__(self, now_ms: Callable[[], int], ring: Callable[[], None]) -> None:
-        """*ring* is called when somebody's time has come, and then exhausts `due`."""
+    def __init__(self, now_ms: Callable[[], int], on_due: Callable[[], None]) -> None:
+        """*on_due* is called when the earliest deadline passes, and must exhaust `due`."""
         self._now_ms = now_ms
-        self._ring = ring
-        self._heap: list[tuple[int, int, Who]] = []
+        self._on_due = on_due
+        self._heap: list[tuple[int, int, Item]] = []
         self._order = itertools.count()
         self._timer: asyncio.TimerHandle | None = None
 
-    def set(self, at_ms: int, who: Who) -> None:
-        heapq.heappush(self._heap, (at_ms, next(self._order), who))
+    def set(self, at_ms: int, item: Item) -> None:
+        heapq.heappush(self._heap, (at_ms, next(self._order), item))
         if self._heap[0][0] == at_ms:
             self._schedule()
 
-    def due(self, now_ms: int) -> Iterator[tuple[int, Who]]:
-        """Those whose time has come, with that time, the earliest first; then the timer is set for the next."""
+    def due(self, now_ms: int) -> Iterator[tuple[int, Item]]:
+        """Remove and yield each due (deadline, item), earliest first, then set the timer for the next deadline."""
         while self._heap and self._heap[0][0] <= now_ms:
-            at_ms, _, who = heapq.heappop(self._heap)
-            yield at_ms, who
+            at_ms, _, item = heapq.heappop(self._heap)
+            yield at_ms, item
         self._schedule()
 
     def close(self) -> None:
-        """Nobody's time comes any more."""
         self._heap.clear()
         self._schedule()
 
@@ -43,4 +42,4 @@ class Alarms(Generic[Who]):
             self._timer = None
         if self._heap:
             delay_ms = max(self._heap[0][0] - self._now_ms(), 1)
-            self._timer = asyncio.get_running_loop().call_later(delay_ms / 1000, self._ring)
+            self._timer = asyncio.get_running_loop().call_later(delay_ms / 1000, self._on_due)

@@ -1,4 +1,4 @@
-"""Keys and values of `__consumer_offsets` as Kafka 4 writes them (commit value 4, group value 3), older ones readable.
+"""Offset commit and classic group records of `__consumer_offsets`, written as by Kafka 4. Older versions can be read.
 
 | record | key | value |
 |---|---|---|
@@ -6,9 +6,9 @@
 | group | i16 2, group | i16 3: type, i32 generation, protocol?, leader?, i64 state time, members |
 | member | | id, instance?, client, host, i32 rebalance ms, i32 session ms, bytes subscription, bytes assignment |
 
-Strings: i16 length and bytes, `?` may be null; in a commit's value a compact one. Tag 0 of a commit is the topic's id.
-A value of null deletes. Other keys are those of `consumer.records`. Commit value 1 has an expiry time at the end; it is
-written when an old client asks for one.
+Strings have an i16 length, except for the compact string in a commit value; `?` marks a nullable one. Tag 0 of a commit
+is the topic id. A null value is a tombstone. Commit value version 1 ends with an expiry time and is written when an old
+client sets a retention time. See `consumer.records` for the other key types.
 """
 
 import struct
@@ -31,7 +31,7 @@ _COMPACT_FROM: Final = 4
 
 
 class CommitKey(NamedTuple):
-    """Whose offset it is."""
+    """Identifies a committed offset."""
 
     group: str
     topic: str
@@ -40,7 +40,7 @@ class CommitKey(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Commit:
-    """How far a group has come in one partition: the next offset to read."""
+    """A committed offset (the next offset that the group will read) and its metadata."""
 
     offset: int
     leader_epoch: int | None
@@ -48,9 +48,9 @@ class Commit:
     commit_ms: int
     topic_id: Uuid | None = None
     expire_ms: int | None = None
-    """Only when the client asked for a retention time of its own (OffsetCommit 2-4)."""
+    """Set only if the client requested its own retention time (OffsetCommit versions 2 to 4)."""
     written_at: int = field(default=0, compare=False)
-    """Offset of its record in the log."""
+    """The offset of this commit's record in `__consumer_offsets`."""
 
 
 def encode_commit_key(key: CommitKey) -> bytes:
@@ -58,7 +58,7 @@ def encode_commit_key(key: CommitKey) -> bytes:
 
 
 def group_of(raw: bytes) -> str | None:
-    """The group that a key names, whatever its kind; None when it names none."""
+    """Return the group id in a record key of any type, or None if the key has none."""
     try:
         return read_string(memoryview(raw), 2)[0] or None
     except (struct.error, IndexError, UnicodeDecodeError, BadFrame):
@@ -92,7 +92,7 @@ def encode_commit(commit: Commit, *, legacy: bool = False) -> bytes:
 
 
 def encode_group(group: StoredGroup, changed_ms: int) -> bytes:
-    """*changed_ms* is the wall clock of the change."""
+    """*changed_ms* is the wall-clock time of the state change."""
     head = [
         I16.pack(3),
         string(group.protocol_type),
@@ -123,22 +123,22 @@ def _encode_member(member: StoredMember) -> bytes:
 
 
 def decode_key(raw: bytes, where: str) -> CommitKey | str | None:
-    """A commit's key, a group's name, or None for a kind of record that is not ours. Raises CorruptFile."""
+    """Return a commit key, a classic group's id, or None for other record types. Raise CorruptFile if malformed."""
     try:
-        source = _Source(raw)
+        source = _VersionedInput(raw)
         if source.version in _COMMIT_KEYS:
             return CommitKey(source.text(), source.text(), source.i32())
         return source.text() if source.version == _GROUP_KEY else None
     except (struct.error, IndexError, UnicodeDecodeError, BadFrame) as error:
-        raise CorruptFile(where, 0, f"key of a group record: {error}") from error
+        raise CorruptFile(where, 0, f"cannot decode record key: {error}") from error
 
 
 def decode_commit(raw: bytes, where: str, written_at: int = 0) -> Commit:
-    """Raises CorruptFile, also for a version that is not known: an offset must not be lost in silence."""
+    """Raise CorruptFile if the value is malformed or has an unknown version, so that no offset is silently lost."""
     try:
-        source = _Source(raw)
+        source = _VersionedInput(raw)
         if source.version > _NEWEST_COMMIT:
-            raise BadFrame(f"version {source.version}")
+            raise BadFrame(f"unsupported version {source.version}")
         offset = source.i64()
         epoch = source.i32() if source.version >= 3 else -1
         metadata, committed = source.text(), source.i64()
@@ -148,33 +148,33 @@ def decode_commit(raw: bytes, where: str, written_at: int = 0) -> Commit:
             metadata=metadata,
             commit_ms=committed,
             topic_id=source.topic_id() if source.compact else None,
-            expire_ms=_positive(source.i64()) if source.version == 1 else None,
+            expire_ms=_none_if_negative(source.i64()) if source.version == 1 else None,
             written_at=written_at,
         )
     except (struct.error, IndexError, UnicodeDecodeError, BadFrame) as error:
-        raise CorruptFile(where, 0, f"committed offset: {error}") from error
+        raise CorruptFile(where, 0, f"cannot decode committed offset: {error}") from error
 
 
-def _positive(value: int) -> int | None:
+def _none_if_negative(value: int) -> int | None:
     return None if value < 0 else value
 
 
 def decode_group(raw: bytes, where: str) -> StoredGroup:
-    """Raises CorruptFile."""
+    """Raise CorruptFile if the value is malformed or has an unknown version."""
     try:
-        source = _Source(raw)
+        source = _VersionedInput(raw)
         if source.version > _NEWEST_GROUP:
-            raise BadFrame(f"version {source.version}")
+            raise BadFrame(f"unsupported version {source.version}")
         protocol_type, generation = source.text(), source.i32()
         protocol, leader = source.nullable_text(), source.nullable_text()
         changed = source.i64() if source.version >= 2 else -1
         members = tuple([_decode_member(source) for _ in range(source.length())])
-        return StoredGroup(protocol_type, generation, protocol, leader, members, _positive(changed))
+        return StoredGroup(protocol_type, generation, protocol, leader, members, _none_if_negative(changed))
     except (struct.error, IndexError, UnicodeDecodeError, BadFrame) as error:
-        raise CorruptFile(where, 0, f"group: {error}") from error
+        raise CorruptFile(where, 0, f"cannot decode group metadata: {error}") from error
 
 
-def _decode_member(source: "_Source") -> StoredMember:
+def _decode_member(source: "_VersionedInput") -> StoredMember:
     member_id = source.text()
     instance_id = source.nullable_text() if source.version >= 3 else None
     client_id, client_host = source.text(), source.text()
@@ -195,8 +195,8 @@ def _decode_member(source: "_Source") -> StoredMember:
     return member
 
 
-class _Source(Input):
-    """A value that begins with its version; compact from version 4 on (keys never are)."""
+class _VersionedInput(Input):
+    """Reads a key or value that starts with its version. Values use compact encoding from version 4; keys never do."""
 
     __slots__ = ("compact", "version")
 
@@ -228,10 +228,10 @@ class _Source(Input):
         return bytes(self.take(self.length()))
 
     def topic_id(self) -> Uuid | None:
-        """Read the tags; give tag 0, where it is an id."""
-        found = None
+        """Consume the tagged fields and return tag 0 if it holds a topic id."""
+        topic_uuid = None
         for _ in range(self.uvarint()):
             tag, value = self.uvarint(), self.take(self.uvarint())
             if tag == 0 and len(value) == ID_BYTES:
-                found = Uuid(bytes(value))
-        return found
+                topic_uuid = Uuid(bytes(value))
+        return topic_uuid

@@ -1,15 +1,15 @@
-"""Why a group's request is not done; the handlers know which code a client gets."""
+"""Exceptions of the group coordinator. The handlers map them to Kafka error codes."""
 
 from tierd.base.errors import TierdError
 
 
 class NotReady(TierdError):
-    """The group's partition is not there or cannot be read or written now; the client looks again later."""
+    """The group's partition of `__consumer_offsets` is missing, unreadable or unwritable. The client retries later."""
 
 
 class GroupTooLarge(TierdError):
-    """What is written at once would be larger than the offsets topic takes; asking again changes nothing."""
+    """A write would exceed max.message.bytes of `__consumer_offsets`. Retrying does not help."""
 
 
 class NoRoom(TierdError):
-    """All groups together take the memory that is theirs; there is room again when some have ended."""
+    """The groups have reached tierd.groups.memory.bytes. Memory is freed when groups or offsets are removed."""

@@ -1,17 +1,15 @@
-"""Offsets that nobody needs any more are forgotten after a while, by Kafka's rules (KIP-211).
+"""Expiration of committed offsets and empty groups, following KIP-211.
 
-What offsets a time lets go of:
-
-| the group | offsets go | counted from |
+| group | offsets that can expire | retention is counted from |
 |---|---|---|
-| has no members | all | the last member's leaving |
-| never had any | all | their own commit |
-| stable, of consumers whose topics are known | of topics that no member reads | their own commit |
-| of the consumer protocol | of topics that no member reads | their own commit, or the last member's leaving |
-| anything else | none | |
+| empty | all | the time the last member left |
+| never had members | all | the commit |
+| classic and stable, with known subscriptions | those of unsubscribed topics | the commit |
+| KIP-848 | those of unsubscribed topics | the commit, or the time the last member left |
+| any other | none | |
 
-A commit that names its own time of expiry goes by that. An offset that an open transaction is about to commit stays.
-A group without members and offsets goes, too.
+A commit with its own expiry time uses that instead. An offset with a pending transactional commit is kept. A group
+without members and offsets is deleted.
 """
 
 import asyncio
@@ -29,44 +27,46 @@ from tierd.broker.turns import in_turns
 
 log = logging.getLogger(__name__)
 
-_A_TURN = 100
-"""Groups looked at before the loop serves others again."""
+_YIELD_EVERY = 100
+"""Groups processed before yielding to the event loop."""
 
 
 def expired(shard: Shard, group_id: str, *, now_ms: int, keep_ms: int) -> Iterator[CommitKey]:
-    """Offsets of the group to be forgotten at *now_ms*, wall clock."""
+    """Yield the group's offsets that have expired at wall-clock time *now_ms*."""
     group, consumers = shard.groups.get(group_id), shard.consumers.get(group_id)
     if group is not None and not _may_expire(group):
         return
-    left_ms = _left_ms(group) if consumers is None else None if consumers.state.members else consumers.emptied_ms
+    empty_ms = (
+        _empty_since_ms(group) if consumers is None else None if consumers.state.members else consumers.emptied_ms
+    )
     for (topic, partition), commit in shard.commits.get(group_id, {}).items():
         key = CommitKey(group_id, topic, partition)
-        read = reads(group, topic) if consumers is None else consumers.reads(topic)
-        if key not in shard.pending and not read and _is_over(commit, left_ms, now_ms, keep_ms):
+        subscribed = reads(group, topic) if consumers is None else consumers.reads(topic)
+        if key not in shard.pending and not subscribed and _is_expired(commit, empty_ms, now_ms, keep_ms):
             yield key
 
 
 def _may_expire(group: Group) -> bool:
-    """Offsets under the name of a group that was made but never joined go like those without a group."""
+    """Return whether the group's state allows expiration. One that was never joined is treated like no group."""
     if group.protocol_type is None or group.state is State.EMPTY:
         return group.idle
     return group.state is State.STABLE and topics_of(group) is not None
 
 
-def _left_ms(group: Group | None) -> int | None:
-    """When the last member left; None where that does not count."""
+def _empty_since_ms(group: Group | None) -> int | None:
+    """Return when the last member left, or None if the group has members or never had any."""
     return None if group is None or group.protocol_type is None or group.members else group.changed_ms
 
 
-def _is_over(commit: Commit, left_ms: int | None, now_ms: int, keep_ms: int) -> bool:
+def _is_expired(commit: Commit, empty_ms: int | None, now_ms: int, keep_ms: int) -> bool:
     if commit.expire_ms is not None:
         return now_ms >= commit.expire_ms
-    # Kafka takes the time of leaving alone; an administrator may have set the offset since.
-    return now_ms - max(commit.commit_ms, left_ms or 0) >= keep_ms
+    # Kafka uses only the time the group became empty, but an administrator may have reset the offset since.
+    return now_ms - max(commit.commit_ms, empty_ms or 0) >= keep_ms
 
 
 class OffsetsExpiry:
-    """Looks at all groups every *every_ms*. Loop thread only; `run` is one task, `stop` lets it end."""
+    """Checks all groups for expired offsets every *every_ms* until `stop` is called. Event loop thread only."""
 
     def __init__(self, coordinator: Coordinator, *, keep_ms: int, every_ms: int) -> None:
         self._coordinator = coordinator
@@ -78,7 +78,7 @@ class OffsetsExpiry:
         self._stopped.set()
 
     async def run(self) -> None:
-        """The first look comes after one interval: until then consumers may have come back from a restart."""
+        """Wait one interval before the first check, so that consumers can rejoin after a broker restart."""
         while True:
             try:
                 async with asyncio.timeout(self._every_ms / 1000):
@@ -89,24 +89,24 @@ class OffsetsExpiry:
                 return
 
     async def step(self) -> None:
-        """One look. What cannot be read or written now waits for the next."""
+        """Run one check. After a read or write failure, the remaining groups wait for the next one."""
         offsets = groups = 0
         try:
             for shard in await self._coordinator.load_all():
-                async for group_id in in_turns(shard.names(), _A_TURN):
-                    gone = self._forget(shard, group_id)
-                    offsets, groups = offsets + gone[0], groups + gone[1]
+                async for group_id in in_turns(shard.names(), _YIELD_EVERY):
+                    counts = self._expire_group(shard, group_id)
+                    offsets, groups = offsets + counts[0], groups + counts[1]
         except NotReady as error:
-            log.warning("offsets do not expire", extra={"why": str(error)})
+            log.warning("cannot expire offsets", extra={"why": str(error)})
         if offsets or groups:
             log.info("offsets expired", extra={"offsets": offsets, "groups": groups})
 
-    def _forget(self, shard: Shard, group_id: str) -> tuple[int, int]:
-        """How many offsets and groups went."""
-        gone = list(expired(shard, group_id, now_ms=self._coordinator.wall_ms(), keep_ms=self._keep_ms))
+    def _expire_group(self, shard: Shard, group_id: str) -> tuple[int, int]:
+        """Delete what has expired, and return the numbers of offsets and groups deleted."""
+        keys = list(expired(shard, group_id, now_ms=self._coordinator.wall_ms(), keep_ms=self._keep_ms))
         group, consumers = shard.groups.get(group_id), shard.consumers.get(group_id)
         empty = not consumers.state.members if consumers is not None else group is not None and group.idle
-        ends = empty and shard.offsets_of(group_id) <= set(gone)
-        if gone or ends:
-            self._coordinator.forget(shard, gone, [group_id] if ends else ())
-        return len(gone), int(ends)
+        delete_group = empty and shard.offsets_of(group_id) <= set(keys)
+        if keys or delete_group:
+            self._coordinator.forget(shard, keys, [group_id] if delete_group else ())
+        return len(keys), int(delete_group)

@@ -1,6 +1,6 @@
-"""What groups have committed goes to the bucket now and then, and comes back from there when the disks are lost.
+"""Periodic backup of committed offsets to the bucket, and their restore after the local disks are lost.
 
-A cut is consistent: all groups at one moment, without what open transactions are about to commit.
+Each backup is a consistent snapshot of all groups. It excludes pending transactional commits.
 """
 
 import asyncio
@@ -22,15 +22,15 @@ from tierd.remote.view import Claim, ClaimState
 log = logging.getLogger(__name__)
 
 MOST_BYTES = 32 * 1024 * 1024
-"""Of one file: more than what all groups may hold in memory comes to."""
-_A_BATCH = 100
-"""Offsets that are written at once when they come back."""
+"""Maximum size of a backup file. It is more than the groups can reach within their memory limit."""
+_RESTORE_BATCH_SIZE = 100
+"""Offsets per batch during a restore."""
 
 Committed = Mapping[tuple[str, int], Commit]
 
 
 class GroupsTier(Protocol):
-    """What is needed of the bucket; part of RemoteTier."""
+    """The part of the tierer's interface that the backup uses."""
 
     @property
     def claim(self) -> Claim: ...
@@ -39,15 +39,15 @@ class GroupsTier(Protocol):
 
 
 class OffsetsExport:
-    """Looks every *every_ms*, writes when something has changed. Loop thread only; `run` is a task to be cancelled."""
+    """Uploads the offsets every *every_ms* if they have changed. Event loop thread only; cancel `run` to stop it."""
 
     def __init__(self, coordinator: Coordinator, offsets: OffsetsLog, tier: GroupsTier, every_ms: int) -> None:
         self._coordinator = coordinator
         self._offsets = offsets
         self._tier = tier
         self._every_ms = every_ms
-        self._written: tuple[int, ...] = ()
-        """Where the partitions of the topic ended at the cut that was written last."""
+        self._exported_ends: tuple[int, ...] = ()
+        """The log end offsets of `__consumer_offsets` at the last backup."""
         self._exporting = asyncio.Lock()
         self.failure: Failure | None = None
         """Set while the offsets are too large to be exported."""
@@ -65,38 +65,38 @@ class OffsetsExport:
             async with self._exporting:
                 await self._export()
         except TierdError as error:
-            log.warning("what groups have committed is not in the bucket yet: %s", error)
+            log.warning("cannot back up committed offsets to the bucket, will retry: %s", error)
             return error
         return None
 
     async def _export(self) -> None:
-        if self._ends() == self._written:
+        if self._end_offsets() == self._exported_ends:
             return
         shards = await self._coordinator.load_all()
-        ends, cut = self._ends(), cut_of(shards)
-        raw = await asyncio.to_thread(encode_groups, self._coordinator.wall_ms(), _groups(cut))
+        ends, snapshot = self._end_offsets(), cut_of(shards)
+        raw = await asyncio.to_thread(encode_groups, self._coordinator.wall_ms(), _groups(snapshot))
         if len(raw) > MOST_BYTES:
-            log.error("what groups have committed is too much for a group file", extra={"bytes": len(raw)})
-            error = f"they take {len(raw)} bytes and the limit is {MOST_BYTES}; delete unused consumer groups"
+            log.error("committed offsets are too large to back up", extra={"bytes": len(raw)})
+            error = f"the offsets take {len(raw)} bytes and the limit is {MOST_BYTES}; delete unused consumer groups"
             self.failure = Failure(operation=Operation.GROUP_FILE, error=error)
         else:
             await self._tier.keep_groups(raw)
             self.failure = None
-        self._written = ends
+        self._exported_ends = ends
 
-    def _ends(self) -> tuple[int, ...]:
-        """Others than before when anything was written. Raises TierdError."""
+    def _end_offsets(self) -> tuple[int, ...]:
+        """Return the log end offsets, which change with every write. May raise TierdError."""
         return tuple(self._offsets.end(index) for index in range(self._offsets.count() or 0))
 
 
 def cut_of(shards: Iterable[Shard]) -> list[tuple[str, Committed]]:
-    """All groups with offsets, as they are now."""
+    """Copy the current offsets of every group that has any."""
     return [(group, dict(commits)) for shard in shards for group, commits in shard.commits.items() if commits]
 
 
-def _groups(cut: Iterable[tuple[str, Committed]]) -> Iterator[GroupOffsets]:
-    for group, commits in sorted(cut, key=lambda one: one[0]):
-        yield GroupOffsets(group, tuple(_offset(*place, commit) for place, commit in commits.items()))
+def _groups(snapshot: Iterable[tuple[str, Committed]]) -> Iterator[GroupOffsets]:
+    for group, commits in sorted(snapshot, key=lambda item: item[0]):
+        yield GroupOffsets(group, tuple(_offset(*tp, commit) for tp, commit in commits.items()))
 
 
 def _offset(topic: str, partition: int, commit: Commit) -> GroupOffset:
@@ -114,59 +114,59 @@ def _offset(topic: str, partition: int, commit: Commit) -> GroupOffset:
 
 @dataclass(slots=True)
 class Restored:
-    """What has become of a file's offsets."""
+    """Counts of what a restore did."""
 
     groups: int = 0
     offsets: int = 0
     clamped: int = 0
-    """Lay behind the end of their partition: records that the bucket never got."""
+    """Offsets lowered to the log end offset, because the records after it were never uploaded."""
     dropped: int = 0
-    """Of topics and partitions that are no more."""
+    """Offsets of partitions that no longer exist."""
 
 
 EndOf = Callable[[GroupOffset], int | None]
-"""The end of the log that an offset is committed in; None when there is no such partition any more."""
+"""Returns the log end offset of a committed offset's partition, or None if the partition no longer exists."""
 
 
 async def restore(file: GroupFile, coordinator: Coordinator, end_of: EndOf) -> Restored:
-    """Commit what *file* has; again is fine. Before clients come: an offset behind the end of its partition becomes
-    that end, or the group would pass over what is written there next. Raises TierdError."""
+    """Commit the offsets in *file*, before clients connect. Idempotent; may raise TierdError. An offset beyond the log
+    end offset is lowered to it, or the group would skip the records that are written next."""
     restored, groups = Restored(), set[str]()
     for group in file.groups:
         commits: dict[tuple[str, int], Commit] = {}
-        for one in group.offsets:
-            end = end_of(one)
+        for saved in group.offsets:
+            end = end_of(saved)
             if end is None:
                 restored.dropped += 1
                 continue
-            restored.clamped += one.offset > end
-            commits[one.topic, one.partition] = _commit(one, end)
-        for part in _parts(commits):
-            coordinator.commit(await coordinator.shard(group.group), group.group, part)
+            restored.clamped += saved.offset > end
+            commits[saved.topic, saved.partition] = _clamped_commit(saved, end)
+        for batch in _batches(commits):
+            coordinator.commit(await coordinator.shard(group.group), group.group, batch)
         restored.offsets += len(commits)
         groups |= {group.group} if commits else set()
     restored.groups = len(groups)
     return restored
 
 
-def _commit(one: GroupOffset, end: int) -> Commit:
-    commit = commit_of(one)
-    return commit if one.offset <= end else replace(commit, offset=end, leader_epoch=None)
+def _clamped_commit(saved: GroupOffset, end: int) -> Commit:
+    commit = commit_of(saved)
+    return commit if saved.offset <= end else replace(commit, offset=end, leader_epoch=None)
 
 
-def commit_of(one: GroupOffset) -> Commit:
-    """As a group file has it."""
+def commit_of(saved: GroupOffset) -> Commit:
+    """Convert an offset from a backup file."""
     return Commit(
-        offset=one.offset,
-        leader_epoch=one.leader_epoch,
-        metadata=one.metadata,
-        commit_ms=one.commit_ms,
-        topic_id=one.topic_id,
-        expire_ms=one.expire_ms,
+        offset=saved.offset,
+        leader_epoch=saved.leader_epoch,
+        metadata=saved.metadata,
+        commit_ms=saved.commit_ms,
+        topic_id=saved.topic_id,
+        expire_ms=saved.expire_ms,
     )
 
 
-def _parts(commits: Mapping[tuple[str, int], Commit]) -> Iterator[dict[tuple[str, int], Commit]]:
+def _batches(commits: Mapping[tuple[str, int], Commit]) -> Iterator[dict[tuple[str, int], Commit]]:
     rows = iter(commits.items())
-    while part := dict(islice(rows, _A_BATCH)):
-        yield part
+    while batch := dict(islice(rows, _RESTORE_BATCH_SIZE)):
+        yield batch

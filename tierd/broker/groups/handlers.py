@@ -1,4 +1,4 @@
-"""The group APIs: kio requests of any served version in, plain values for `wire.control.make_response` out."""
+"""Handlers for FindCoordinator and the classic membership APIs: JoinGroup, SyncGroup, Heartbeat and LeaveGroup."""
 
 import asyncio
 import logging
@@ -24,20 +24,20 @@ from tierd.wire.header import RequestHeader
 log = logging.getLogger(__name__)
 
 
-_Found = tuple[Shard, Group] | Shard | ErrorCode
-"""A shard alone: the group is one of the consumer protocol."""
+_Lookup = tuple[Shard, Group] | Shard | ErrorCode
+"""A classic group with its shard, only the shard for a KIP-848 group, or an error."""
 _Answer = TypeVar("_Answer", JoinAnswer, SyncAnswer)
 
 _GROUP, _TRANSACTION = 0, 1
-_A_TURN: Final = 200
-"""Things of one request looked at before others are served."""
-_MOST_PROTOCOLS: Final = 100
-"""That one member speaks: every join of its group looks at all of them."""
-_SYNC_NAMES_PROTOCOL_FROM: Final = 5
+_YIELD_EVERY: Final = 200
+"""Request elements processed before yielding to the event loop."""
+_MAX_PROTOCOLS: Final = 100
+"""Maximum number of protocols per member, because every join examines all of them."""
+_SYNC_PROTOCOL_VERSION: Final = 5
 
 
 class GroupHandlers:
-    """One method per API; each gets a decoded request and gives the fields of its answer."""
+    """Each method takes a decoded request of any supported version and returns the fields of its response."""
 
     def __init__(
         self,
@@ -53,13 +53,12 @@ class GroupHandlers:
         self._coordinator = coordinator
         self._nodes = nodes
         self._new_id = new_id
-        self._mixed = mixed
-        self._sees = sees
+        self._classic_members = mixed
+        self._topic_filter = sees
         self._offsets = OffsetHandlers(coordinator, topics)
         self._txn_offsets = TxnOffsets(coordinator, self._offsets, verifier)
 
     def table(self) -> dict[ApiKey, Handler]:
-        """What a dispatcher needs."""
         return {
             ApiKey.FIND_COORDINATOR: self.find_coordinator,
             ApiKey.JOIN_GROUP: self.join_group,
@@ -74,29 +73,29 @@ class GroupHandlers:
     async def find_coordinator(self, header: RequestHeader, request: Any) -> Fields:
         key_type = getattr(request, "key_type", _GROUP)
         if header.version < 4:
-            found = self._found(key_type, request.key, header.session.listener)
-            # Kafka says "NONE" here and nothing in newer versions (recorded).
+            found = self._locate(key_type, request.key, header.session.listener)
+            # Kafka was observed to send the message "NONE" here, and an empty one in later versions.
             message = "NONE" if found["error_code"] == ErrorCode.NONE else found["error_message"]
             return {**found, "error_message": message}
         listener = header.session.listener
-        each = in_turns(request.coordinator_keys, _A_TURN)
-        rows = [{"key": key, **self._found(key_type, key, listener)} async for key in each]
+        keys = in_turns(request.coordinator_keys, _YIELD_EVERY)
+        rows = [{"key": key, **self._locate(key_type, key, listener)} async for key in keys]
         return {"coordinators": rows}
 
-    def _found(self, key_type: int, key: str, listener: str) -> Fields:
+    def _locate(self, key_type: int, key: str, listener: str) -> Fields:
         if key_type not in (_GROUP, _TRANSACTION):
-            return _nobody(ErrorCode.INVALID_REQUEST, f"key type {key_type} is not served")
+            return _no_coordinator(ErrorCode.INVALID_REQUEST, f"key type {key_type} is not supported")
         if not key and key_type == _GROUP:
-            return _nobody(ErrorCode.INVALID_GROUP_ID, "a group id must not be empty")
+            return _no_coordinator(ErrorCode.INVALID_GROUP_ID, "a group id must not be empty")
         node = self._nodes.coordinator(key_type, key, listener)
         if node is None:
-            return _nobody(ErrorCode.COORDINATOR_NOT_AVAILABLE, "no node is responsible now")
+            return _no_coordinator(ErrorCode.COORDINATOR_NOT_AVAILABLE, "no coordinator is available")
         node_id, host, port = node
         return {"error_code": ErrorCode.NONE, "error_message": "", "node_id": node_id, "host": host, "port": port}
 
     async def join_group(self, header: RequestHeader, request: Any) -> Fields:
-        """Waits until the group has gathered."""
-        answer = self._refuse_join(request) or await self._join(header, request)
+        """Respond when the join phase of the rebalance completes."""
+        answer = self._validate_join(request) or await self._join(header, request)
         missing = None if header.version >= 7 else ""
         return {
             "error_code": answer.error,
@@ -112,13 +111,13 @@ class GroupHandlers:
             ],
         }
 
-    def _refuse_join(self, request: Any) -> JoinAnswer | None:
+    def _validate_join(self, request: Any) -> JoinAnswer | None:
         limits = self._coordinator.limits
         if not request.group_id:
             error = ErrorCode.INVALID_GROUP_ID
         elif not limits.min_session_timeout_ms <= _ms(request.session_timeout) <= limits.max_session_timeout_ms:
             error = ErrorCode.INVALID_SESSION_TIMEOUT
-        elif not request.protocol_type or not 0 < len(request.protocols) <= _MOST_PROTOCOLS:
+        elif not request.protocol_type or not 0 < len(request.protocols) <= _MAX_PROTOCOLS:
             error = ErrorCode.INCONSISTENT_GROUP_PROTOCOL
         else:
             return None
@@ -126,34 +125,34 @@ class GroupHandlers:
 
     async def _join(self, header: RequestHeader, request: Any) -> JoinAnswer:
         ticket: asyncio.Future[JoinAnswer] = asyncio.get_running_loop().create_future()
-        ask = self._asked(header, request, ticket)
+        join_request = self._to_join(header, request, ticket)
         try:
             shard = await self._coordinator.shard(request.group_id)
             consumers = shard.consumers.get(request.group_id)
             if consumers is not None and consumers.state.members:
-                answer = self._mixed.join(shard, request.group_id, ask, self._sees(header))
+                answer = self._classic_members.join(shard, request.group_id, join_request, self._topic_filter(header))
                 if answer is not None:
                     return answer
             if request.member_id and request.group_id not in shard.groups:
                 return JoinAnswer(error=ErrorCode.UNKNOWN_MEMBER_ID, member_id=request.member_id)
             if request.group_id in shard.consumers:
                 self._coordinator.forget(shard, (), [request.group_id])
-            group = self._coordinator.admit(shard, request.group_id, ask)
+            group = self._coordinator.admit(shard, request.group_id, join_request)
         except NotReady:
             return JoinAnswer(error=ErrorCode.COORDINATOR_NOT_AVAILABLE, member_id=request.member_id)
         except (GroupTooLarge, NoRoom) as error:
-            facts = {"group": request.group_id, "client": header.client_id, "why": str(error)}
-            log.warning("join refused", extra=facts)
-            # The first is what Kafka answers once the group is to be written.
+            log_fields = {"group": request.group_id, "client": header.client_id, "why": str(error)}
+            log.warning("JoinGroup rejected", extra=log_fields)
+            # UNKNOWN_SERVER_ERROR is what Kafka returns when it fails to write an oversized group.
             code = ErrorCode.UNKNOWN_SERVER_ERROR if isinstance(error, GroupTooLarge) else ErrorCode.POLICY_VIOLATION
             return JoinAnswer(error=code, member_id=request.member_id)
-        self._coordinator.act(shard, group, group.join(ask, self._coordinator.now_ms()))
-        answer = await self._decided(shard, group, ticket)
+        self._coordinator.act(shard, group, group.join(join_request, self._coordinator.now_ms()))
+        answer = await self._await_response(shard, group, ticket)
         if answer.error not in (ErrorCode.NONE, ErrorCode.MEMBER_ID_REQUIRED):
             self._recount(shard, group)
         return answer
 
-    def _asked(self, header: RequestHeader, request: Any, ticket: "asyncio.Future[JoinAnswer]") -> Join:
+    def _to_join(self, header: RequestHeader, request: Any, ticket: "asyncio.Future[JoinAnswer]") -> Join:
         instance_id = getattr(request, "group_instance_id", None)
         return Join(
             ticket=ticket,
@@ -170,8 +169,8 @@ class GroupHandlers:
             knows_skip=header.version >= 9,
         )
 
-    async def _decided(self, shard: Shard, group: Group, ticket: "asyncio.Future[_Answer]") -> _Answer:
-        """The machine's answer. Cancelling it means that the client is gone."""
+    async def _await_response(self, shard: Shard, group: Group, ticket: "asyncio.Future[_Answer]") -> _Answer:
+        """Wait for the state machine's response. Cancellation means that the client disconnected."""
         try:
             return await ticket
         except asyncio.CancelledError:
@@ -182,12 +181,11 @@ class GroupHandlers:
             raise
 
     def _recount(self, shard: Shard, group: Group) -> None:
-        """Unless the group is gone, and with it what was put down to it."""
+        """Update the group's memory usage, unless it was removed and its memory is already released."""
         if shard.groups.get(group.id) is group:
             self._coordinator.memory.recount(group)
 
-    async def _find(self, group_id: str) -> _Found:
-        """The group, or why there is none."""
+    async def _find(self, group_id: str) -> _Lookup:
         if not group_id:
             return ErrorCode.INVALID_GROUP_ID
         try:
@@ -200,8 +198,8 @@ class GroupHandlers:
         return shard if group_id in shard.consumers else ErrorCode.UNKNOWN_MEMBER_ID
 
     async def sync_group(self, header: RequestHeader, request: Any) -> Fields:
-        """Waits until the leader has spoken."""
-        if header.version >= _SYNC_NAMES_PROTOCOL_FROM and None in (request.protocol_type, request.protocol_name):
+        """Respond when the leader has sent the assignment."""
+        if header.version >= _SYNC_PROTOCOL_VERSION and None in (request.protocol_type, request.protocol_name):
             return {"error_code": ErrorCode.INCONSISTENT_GROUP_PROTOCOL}
         found = await self._find(request.group_id)
         answer = SyncAnswer(error=found) if isinstance(found, ErrorCode) else await self._sync(found, request)
@@ -214,7 +212,7 @@ class GroupHandlers:
 
     async def _sync(self, found: tuple[Shard, Group] | Shard, request: Any) -> SyncAnswer:
         ticket: asyncio.Future[SyncAnswer] = asyncio.get_running_loop().create_future()
-        ask = Sync(
+        sync_request = Sync(
             ticket=ticket,
             member_id=request.member_id,
             instance_id=getattr(request, "group_instance_id", None),
@@ -224,10 +222,10 @@ class GroupHandlers:
             assignments={row.member_id: row.assignment for row in request.assignments},
         )
         if isinstance(found, Shard):
-            return self._mixed.sync(found, request.group_id, ask)
+            return self._classic_members.sync(found, request.group_id, sync_request)
         shard, group = found
-        self._coordinator.act(shard, group, group.sync(ask, self._coordinator.now_ms()))
-        return await self._decided(shard, group, ticket)
+        self._coordinator.act(shard, group, group.sync(sync_request, self._coordinator.now_ms()))
+        return await self._await_response(shard, group, ticket)
 
     async def heartbeat(self, header: RequestHeader, request: Any) -> Fields:
         found = await self._find(request.group_id)
@@ -235,8 +233,8 @@ class GroupHandlers:
             return {"error_code": found}
         instance_id = getattr(request, "group_instance_id", None)
         if isinstance(found, Shard):
-            who = request.member_id, instance_id, request.generation_id
-            return {"error_code": self._mixed.heartbeat(found, request.group_id, *who)}
+            identity = request.member_id, instance_id, request.generation_id
+            return {"error_code": self._classic_members.heartbeat(found, request.group_id, *identity)}
         shard, group = found
         now_ms = self._coordinator.now_ms()
         error = group.heartbeat(request.member_id, instance_id, request.generation_id, now_ms)
@@ -244,7 +242,7 @@ class GroupHandlers:
         return {"error_code": error}
 
     async def leave_group(self, header: RequestHeader, request: Any) -> Fields:
-        """Before version 3 one member leaves and the answer is its error; then many, each with its own."""
+        """Before version 3, one member leaves per request. Later versions return an error code for each member."""
         found = await self._find(request.group_id)
         if header.version < 3:
             leaving = [(request.member_id, None)]
@@ -252,7 +250,7 @@ class GroupHandlers:
             return {"error_code": found}
         else:
             leaving = [(member.member_id, member.group_instance_id) for member in request.members]
-        errors = [self._leave(found, request.group_id, *member) async for member in in_turns(leaving, _A_TURN)]
+        errors = [self._leave(found, request.group_id, *member) async for member in in_turns(leaving, _YIELD_EVERY)]
         if isinstance(found, tuple):
             self._recount(*found)
         if header.version < 3:
@@ -263,12 +261,16 @@ class GroupHandlers:
         ]
         return {"error_code": ErrorCode.NONE, "members": members}
 
-    def _leave(self, found: _Found, group_id: str, member_id: str, instance_id: str | None) -> ErrorCode:
+    def _leave(self, found: _Lookup, group_id: str, member_id: str, instance_id: str | None) -> ErrorCode:
         if isinstance(found, ErrorCode):
             return found
         if isinstance(found, Shard):
-            gone = group_id not in found.consumers
-            return ErrorCode.UNKNOWN_MEMBER_ID if gone else self._mixed.leave(found, group_id, member_id, instance_id)
+            removed = group_id not in found.consumers
+            return (
+                ErrorCode.UNKNOWN_MEMBER_ID
+                if removed
+                else self._classic_members.leave(found, group_id, member_id, instance_id)
+            )
         shard, group = found
         error, actions = group.leave(member_id, instance_id, self._coordinator.now_ms())
         self._coordinator.act(shard, group, actions)
@@ -280,5 +282,5 @@ def _ms(time: Any) -> int:
     return milliseconds
 
 
-def _nobody(error: ErrorCode, message: str) -> Fields:
+def _no_coordinator(error: ErrorCode, message: str) -> Fields:
     return {"error_code": error, "error_message": message, "node_id": -1, "host": "", "port": -1}

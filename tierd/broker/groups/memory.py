@@ -1,4 +1,4 @@
-"""What all groups together take in memory, as `weight` counts it, and the bound that they share."""
+"""Memory accounting for groups and offsets. Estimates are measured sizes of the Python objects, rounded up."""
 
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final, Protocol
@@ -8,66 +8,69 @@ from tierd.broker.groups.errors import NoRoom
 from tierd.broker.groups.model import GroupLimits
 
 _COMMIT_BYTES: Final = 400
-_LEAST_COMMIT_BYTES: Final = 41
-"""Of the record of an offset, without the group's name."""
+_MIN_RECORD_BYTES: Final = 41
+"""Minimum size of an offset commit record, excluding the group id."""
 
 Commits = Mapping[tuple[str, int], Commit]
-"""By topic and partition."""
+"""Committed offsets by (topic, partition)."""
 
 
 class Counted(Protocol):
     """A group of either protocol."""
 
     counted_bytes: int
-    """What is put down to it."""
+    """The bytes currently charged to the group."""
 
     def held_bytes(self) -> int: ...
 
 
 class GroupMemory:
-    """Loop thread only."""
+    """Enforces tierd.groups.memory.bytes across all groups. Event loop thread only."""
 
-    def __init__(self, limits: GroupLimits, make_room: Callable[[str], None]) -> None:
-        """*make_room* ends groups that nobody misses, but not the one that it is given."""
+    def __init__(self, limits: GroupLimits, reclaim: Callable[[str], None]) -> None:
+        """*reclaim* is called at the limit to delete idle groups, except the one whose id it is given."""
         self.held_bytes = 0
         self._limits = limits
-        self._make_room = make_room
+        self._reclaim = reclaim
 
     def take(self, growth_bytes: int, group_id: str) -> None:
-        """Count *growth_bytes* more, for *group_id*. Raises NoRoom; then nothing is counted."""
-        most_bytes = self._limits.memory_bytes
-        if growth_bytes > 0 and self.held_bytes + growth_bytes > most_bytes:
-            self._make_room(group_id)
-            if self.held_bytes + growth_bytes > most_bytes:
-                raise NoRoom(f"groups take {self.held_bytes} bytes, tierd.groups.memory.bytes is {most_bytes}")
+        """Charge *growth_bytes* for *group_id*. Raise GroupMemoryFull, charging nothing, if that exceeds the limit."""
+        max_bytes = self._limits.memory_bytes
+        if growth_bytes > 0 and self.held_bytes + growth_bytes > max_bytes:
+            self._reclaim(group_id)
+            if self.held_bytes + growth_bytes > max_bytes:
+                raise NoRoom(
+                    f"groups use {self.held_bytes} bytes and tierd.groups.memory.bytes is {max_bytes}; delete "
+                    "unused groups or raise the limit"
+                )
         self.held_bytes += growth_bytes
 
     def check(self, more_bytes: int, group_id: str) -> None:
-        """Raises NoRoom when the group must not take so much more."""
+        """Raise GroupMemoryFull if *more_bytes* would exceed the limit. Nothing is charged."""
         self.take(more_bytes, group_id)
         self.held_bytes -= more_bytes
 
     def recount(self, group: Counted) -> None:
-        """Call when members have gone: what was put down to them is free again."""
+        """Replace the group's charge with its current estimate, for example after members have left."""
         now_bytes = group.held_bytes()
         self.held_bytes += now_bytes - group.counted_bytes
         group.counted_bytes = now_bytes
 
 
-def commits_bytes(commits: Commits, places: Iterable[tuple[str, int]]) -> int:
-    """What those of *commits* take that are at *places*."""
-    return sum(commit_bytes(place[0], commits[place]) for place in places if place in commits)
+def commits_bytes(commits: Commits, partitions: Iterable[tuple[str, int]]) -> int:
+    """Estimate the memory of the *commits* for the given *partitions*."""
+    return sum(commit_bytes(tp[0], commits[tp]) for tp in partitions if tp in commits)
 
 
 def offsets_growth_bytes(group_id: str, known: Commits | None, new: Commits) -> int:
-    """How much more the group's offsets take with *new*; *known*: those that it has, if any."""
+    """Return the memory added by committing *new*. *known* holds the group's current offsets, if it has any."""
     more = commits_bytes(new, new) - commits_bytes(known or {}, new)
     return more + (offsets_bytes(group_id) if known is None else 0)
 
 
 def least_bytes(group_id: str, count: int) -> int:
-    """What the records of so many offsets take at least."""
-    return count * (_LEAST_COMMIT_BYTES + len(group_id))
+    """Return the minimum encoded size of *count* offset commit records."""
+    return count * (_MIN_RECORD_BYTES + len(group_id))
 
 
 def commit_bytes(topic: str, commit: Commit) -> int:
@@ -75,5 +78,5 @@ def commit_bytes(topic: str, commit: Commit) -> int:
 
 
 def offsets_bytes(group_id: str) -> int:
-    """What a group takes that only keeps offsets."""
+    """Estimate the fixed memory overhead of a group that has offsets."""
     return _COMMIT_BYTES + len(group_id)

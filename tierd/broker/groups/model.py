@@ -1,7 +1,7 @@
-"""Values of the group protocol: what comes into the state machine (`machine`) and what comes out of it.
+"""Requests, responses, actions and records of the classic group state machine.
 
-Times are monotonic milliseconds unless a name says otherwise. Rules: Kafka's classic protocol, KIP-62 (rebalance
-time-out), KIP-345 (static members), KIP-394 (member id before joining), KIP-814 (leader may skip its assignment).
+Times are monotonic milliseconds unless stated otherwise. The rules follow Kafka's classic protocol, including KIP-62
+(rebalance timeout), KIP-345 (static members), KIP-394 (required member id) and KIP-814 (skipped assignment).
 """
 
 from collections.abc import Mapping
@@ -12,21 +12,21 @@ from typing import Final
 from tierd.wire.errors import ErrorCode
 
 Ticket = object
-"""Stands for one waiting request; the machine keeps it and gives it back with the answer."""
+"""An opaque handle for a waiting request. The state machine returns it with the response."""
 
 
 class State(Enum):
-    """Where a group is."""
+    """The state of a classic group. Values are Kafka's names."""
 
     EMPTY = "Empty"
-    """No members; offsets may be there."""
+    """No members. The group may still have offsets."""
     PREPARING = "PreparingRebalance"
-    """Members are asked to join again."""
+    """Waiting for the members to rejoin."""
     COMPLETING = "CompletingRebalance"
-    """All have joined; the leader has not yet said who reads what."""
+    """All members have joined; waiting for the leader's assignment."""
     STABLE = "Stable"
     DEAD = "Dead"
-    """Removed; nothing happens any more."""
+    """The group has been removed. This state is final."""
 
 
 NEXT: Final[Mapping[State, frozenset[State]]] = {
@@ -38,12 +38,12 @@ NEXT: Final[Mapping[State, frozenset[State]]] = {
 }
 
 Protocols = tuple[tuple[str, bytes], ...]
-"""(name, the client's metadata for it), the client's favourite first."""
+"""A member's (protocol name, metadata) pairs, in order of preference."""
 
 
 @dataclass(slots=True)
 class Member:
-    """One member; changed only by the machine."""
+    """A member of a classic group. Only `ClassicGroup` modifies it."""
 
     id: str
     instance_id: str | None
@@ -54,16 +54,16 @@ class Member:
     protocols: Protocols
     assignment: bytes = b""
     deadline_ms: int = 0
-    """When it is taken for dead unless it is heard of."""
+    """When the member's session expires."""
     is_new: bool = True
     """Its first join has not been answered."""
     gone: bool = False
-    """It has joined, but its connection ended before the answer: nobody waits for it."""
+    """The member joined but disconnected before the response."""
     join: Ticket | None = None
     sync: Ticket | None = None
 
     def metadata(self, protocol: str) -> bytes:
-        """What the client said about *protocol*; empty when it does not speak it."""
+        """Return the member's metadata for *protocol*, or no bytes if it does not support it."""
         return next((metadata for name, metadata in self.protocols if name == protocol), b"")
 
 
@@ -73,9 +73,9 @@ class Join:
 
     ticket: Ticket
     member_id: str
-    """Empty: not a member yet."""
+    """Empty if the client is not a member yet."""
     fresh_id: str
-    """The id it gets if it needs one."""
+    """The member id to assign if the client needs one."""
     instance_id: str | None
     client_id: str
     client_host: str
@@ -84,9 +84,9 @@ class Join:
     protocol_type: str
     protocols: Protocols
     id_required: bool = True
-    """From version 4 on a new member first gets its id and then joins with it."""
+    """From version 4, a new member first receives its id and then joins again with it."""
     knows_skip: bool = True
-    """From version 9 on a leader can be told that the assignment stands."""
+    """From version 9, the response can tell the leader to keep the current assignment."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -104,12 +104,12 @@ class Sync:
 
     @property
     def assigned_bytes(self) -> int:
-        return sum(len(member_id) + len(work) for member_id, work in self.assignments.items())
+        return sum(len(member_id) + len(assignment) for member_id, assignment in self.assignments.items())
 
 
 @dataclass(frozen=True, slots=True)
 class JoinedMember:
-    """A member as the leader is told of it."""
+    """A member as listed in the leader's JoinGroup response."""
 
     id: str
     instance_id: str | None
@@ -139,7 +139,7 @@ class SyncAnswer:
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """Answer the request behind *ticket*."""
+    """Action: respond to the request identified by *ticket*."""
 
     ticket: Ticket
     answer: JoinAnswer | SyncAnswer
@@ -169,12 +169,12 @@ class StoredGroup:
     leader: str | None
     members: tuple[StoredMember, ...] = ()
     changed_ms: int | None = None
-    """Wall clock of the change; filled in by whoever writes it."""
+    """Wall-clock time of the change. Set only on records read from the log."""
 
 
 @dataclass(frozen=True, slots=True)
 class Persist:
-    """Write the group before any later action of the same list is done."""
+    """Action: write the group's record before carrying out any later action in the list."""
 
     group: StoredGroup
 
@@ -184,30 +184,30 @@ Action = Reply | Persist
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroupLimits:
-    """What groups may do and take. Defaults are Kafka's but for the delay; it does not bound the memory."""
+    """Group coordinator settings. The defaults are Kafka's, except for the initial delay and the memory limit."""
 
     min_session_timeout_ms: int = 6_000
     max_session_timeout_ms: int = 1_800_000
     initial_delay_ms: int = 0
-    """How long the first member of an empty group waits for others. Kafka: 3000, and 0 in its own quick start."""
+    """How long the first member of an empty group waits for others. Kafka's default is 3000; its quick start uses 0."""
     new_member_join_timeout_ms: int = 300_000
-    """A new member whose join is not answered for so long is forgotten."""
+    """A new member is removed if its first join does not complete in this time."""
     max_size: int = 2**31 - 1
-    """Members of one group."""
+    """Maximum number of members in a classic group."""
     consumer_session_ms: int = 45_000
-    """A member of the consumer protocol that is silent for so long is sent away."""
+    """Session timeout of KIP-848 members."""
     consumer_heartbeat_ms: int = 5_000
-    """How often it is told to send heartbeats."""
+    """Heartbeat interval sent to KIP-848 members."""
     consumer_max_size: int = 2**31 - 1
     offset_metadata: int = 4096
-    """Characters that may go with one committed offset."""
+    """Maximum length of a committed offset's metadata, in characters."""
     memory_bytes: int = 256 << 20
-    """Of all groups, their members and their offsets, as `weight` counts it."""
+    """Limit on the estimated memory of all groups, members and offsets."""
 
 
 @dataclass(slots=True)
 class Gathering:
-    """The first rebalance of an empty group waits in steps while new members still arrive."""
+    """The delay of an empty group's first rebalance, which is extended in steps while new members keep arriving."""
 
     step_ms: int
     remaining_ms: int

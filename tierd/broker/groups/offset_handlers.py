@@ -1,4 +1,4 @@
-"""OffsetCommit and OffsetFetch."""
+"""Handlers for OffsetCommit and OffsetFetch."""
 
 import logging
 from collections.abc import Iterator, Mapping
@@ -19,9 +19,9 @@ from tierd.wire.header import RequestHeader
 log = logging.getLogger(__name__)
 
 Errors = dict[tuple[str, int], ErrorCode]
-"""By topic and partition."""
+"""Error codes by (topic, partition)."""
 
-_NOTHING: Final[Mapping[str, object]] = {
+_NO_OFFSET: Final[Mapping[str, object]] = {
     "committed_offset": -1,
     "committed_leader_epoch": -1,
     "metadata": "",
@@ -29,67 +29,67 @@ _NOTHING: Final[Mapping[str, object]] = {
 }
 
 
-_A_TURN: Final = 500
-"""Rows of a request before others are served."""
-_KNOWS_NO_GROUP_FROM: Final = 9
-"""OffsetCommit: before, a group that is not there is one whose generation is over."""
-_GROUP_ERROR_FROM: Final = 2
-"""OffsetFetch: before, each partition has the error of its group."""
+_YIELD_EVERY: Final = 500
+"""Request elements processed before yielding to the event loop."""
+_NOT_FOUND_VERSION: Final = 9
+"""Earlier versions of OffsetCommit report an unknown group as ILLEGAL_GENERATION."""
+_GROUP_ERROR_VERSION: Final = 2
+"""Earlier versions of OffsetFetch report a group-level error on each partition."""
 
 
 @dataclass(frozen=True, slots=True)
 class Wanted:
-    """What a request is to commit."""
+    """The offsets of a commit request after validation."""
 
     errors: Errors
     good: dict[tuple[str, int], Commit]
-    """Where there is none."""
+    """The offsets of the partitions that have no error."""
 
 
 class OffsetHandlers:
-    """What `handlers.GroupHandlers` hands on."""
+    """Commits and fetches offsets for groups of both protocols."""
 
     def __init__(self, coordinator: Coordinator, topics: Topics) -> None:
         self._coordinator = coordinator
         self._topics = topics
 
     async def commit(self, header: RequestHeader, request: Any) -> Fields:
-        """One error for all when the group does not accept the committer; else what is wrong with each partition."""
-        wanted = await self.wanted(request)
+        """Commit offsets. If the group rejects the member, every partition gets that error."""
+        validated = await self.wanted(request)
         shard = None
         try:
             shard = await self._coordinator.shard(request.group_id)
-            error = self._may_commit(shard, request, header.version)
+            error = self._check_member(shard, request, header.version)
         except NotReady:
             error = ErrorCode.COORDINATOR_NOT_AVAILABLE
-        # From here to the append nothing is awaited: until then the group takes the committer.
-        self.look_again(wanted)
-        errors = wanted.errors if not error else dict.fromkeys(wanted.errors, error)
-        good = {} if error else wanted.good
-        if good and shard is not None:
+        # Do not await between the membership check and the append, or the check could become stale.
+        self.look_again(validated)
+        errors = validated.errors if not error else dict.fromkeys(validated.errors, error)
+        accepted = {} if error else validated.good
+        if accepted and shard is not None:
             try:
-                self._coordinator.commit(shard, request.group_id, good)
-            except (NotReady, NoRoom, GroupTooLarge) as why:
-                errors |= dict.fromkeys(good, not_kept(why, request.group_id))
+                self._coordinator.commit(shard, request.group_id, accepted)
+            except (NotReady, NoRoom, GroupTooLarge) as failure:
+                errors |= dict.fromkeys(accepted, not_kept(failure, request.group_id))
         return {"topics": [await committed(topic, errors) for topic in request.topics]}
 
-    def _may_commit(self, shard: Shard, request: Any, version: int) -> ErrorCode:
+    def _check_member(self, shard: Shard, request: Any, version: int) -> ErrorCode:
         group = shard.groups.get(request.group_id)
         generation = request.generation_id_or_member_epoch
         if group is None:
             consumers = shard.consumers.get(request.group_id)
             if consumers is not None:
-                return consumers.may_commit(request.member_id, generation, version, self._places(request))
-            known = version >= _KNOWS_NO_GROUP_FROM
-            no_group = ErrorCode.GROUP_ID_NOT_FOUND if known else ErrorCode.ILLEGAL_GENERATION
+                return consumers.may_commit(request.member_id, generation, version, self._partition_ids(request))
+            has_not_found = version >= _NOT_FOUND_VERSION
+            no_group = ErrorCode.GROUP_ID_NOT_FOUND if has_not_found else ErrorCode.ILLEGAL_GENERATION
             return shard.may_commit_alone(request.group_id, generation, no_group)
         instance_id = getattr(request, "group_instance_id", None)
         error = group.may_commit(request.member_id, instance_id, generation, self._coordinator.now_ms())
         self._coordinator.arm(shard, group)
         return error
 
-    def _places(self, request: Any) -> Iterator[Place]:
-        """What is committed, by topic id; topics that are not there have errors of their own."""
+    def _partition_ids(self, request: Any) -> Iterator[Place]:
+        """Yield the request's partitions by topic id. Unknown ones are skipped because they get their own errors."""
         for topic in request.topics:
             for part in topic.partitions:
                 topic_id = self._topics.topic_id(topic.name, part.partition_index)
@@ -97,21 +97,21 @@ class OffsetHandlers:
                     yield topic_id, part.partition_index
 
     async def wanted(self, request: Any) -> Wanted:
-        """What OffsetCommit or TxnOffsetCommit is to commit, and what speaks against it, whoever commits."""
-        wanted = Wanted({}, {})
+        """Validate each partition of an OffsetCommit or TxnOffsetCommit request. Group membership is not checked."""
+        validated = Wanted({}, {})
         now_ms = self._coordinator.wall_ms()
         retention = getattr(request, "retention_time", None)
-        keep_ms = -1 if retention is None else round(retention.total_seconds() * 1000)
-        expire_ms = None if keep_ms < 0 else now_ms + keep_ms
+        retention_ms = -1 if retention is None else round(retention.total_seconds() * 1000)
+        expire_ms = None if retention_ms < 0 else now_ms + retention_ms
         for topic in request.topics:
-            async for part in in_turns(topic.partitions, _A_TURN):
-                place = topic.name, part.partition_index
-                error = wanted.errors[place] = self._check(topic.name, part)
+            async for part in in_turns(topic.partitions, _YIELD_EVERY):
+                tp = topic.name, part.partition_index
+                error = validated.errors[tp] = self._check(topic.name, part)
                 if error is ErrorCode.NONE:
-                    wanted.good[place] = self._commit_of(topic.name, part, now_ms, expire_ms)
+                    validated.good[tp] = self._commit_of(topic.name, part, now_ms, expire_ms)
                 else:
-                    wanted.good.pop(place, None)
-        return wanted
+                    validated.good.pop(tp, None)
+        return validated
 
     def _commit_of(self, topic: str, part: Any, now_ms: int, expire_ms: int | None) -> Commit:
         epoch = getattr(part, "committed_leader_epoch", -1)
@@ -124,14 +124,14 @@ class OffsetHandlers:
             expire_ms=expire_ms,
         )
 
-    def look_again(self, wanted: Wanted) -> None:
-        """Topics that have gone since are not there any more."""
-        one_of = {place[0]: place for place in wanted.good}
-        for topic, place in one_of.items():
-            if self._topics.topic_id(*place) != wanted.good[place].topic_id:
-                for gone in [place for place in wanted.good if place[0] == topic]:
-                    del wanted.good[gone]
-                    wanted.errors[gone] = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+    def look_again(self, validated: Wanted) -> None:
+        """Fail the partitions of topics that were deleted or re-created since validation."""
+        sample_by_topic = {tp[0]: tp for tp in validated.good}
+        for topic, tp in sample_by_topic.items():
+            if self._topics.topic_id(*tp) != validated.good[tp].topic_id:
+                for deleted in [tp for tp in validated.good if tp[0] == topic]:
+                    del validated.good[deleted]
+                    validated.errors[deleted] = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
 
     def _check(self, topic: str, part: Any) -> ErrorCode:
         if len(part.committed_metadata or "") > self._coordinator.limits.offset_metadata:
@@ -141,51 +141,51 @@ class OffsetHandlers:
         return ErrorCode.NONE
 
     async def fetch(self, header: RequestHeader, request: Any) -> Fields:
-        """Before version 8 one group, then many; no topics named: all that are there."""
+        """Fetch the offsets of one group or, from version 8, several. A null topic list selects all offsets."""
         stable = getattr(request, "require_stable", False)
         if header.version >= 8:
-            each = in_turns(request.groups, _A_TURN)
-            return {"groups": [await self._fetch_group(group, stable=stable) async for group in each]}
+            groups = in_turns(request.groups, _YIELD_EVERY)
+            return {"groups": [await self._fetch_group(group, stable=stable) async for group in groups]}
         fields = await self._fetch_group(request, stable=stable)
         del fields["group_id"]
-        if fields["error_code"] and header.version < _GROUP_ERROR_FROM:
-            fields["topics"] = [_refused(topic, fields["error_code"]) for topic in request.topics]
+        if fields["error_code"] and header.version < _GROUP_ERROR_VERSION:
+            fields["topics"] = [_topic_error(topic, fields["error_code"]) for topic in request.topics]
         return fields
 
-    async def _fetch_group(self, asked: Any, *, stable: bool) -> Fields:
-        """*stable*: the asker wants to wait where an open transaction is about to commit."""
-        group_id, topics = asked.group_id, asked.topics
+    async def _fetch_group(self, request: Any, *, stable: bool) -> Fields:
+        """If *stable* is set, a partition with a pending transactional commit gets UNSTABLE_OFFSET_COMMIT."""
+        group_id, topics = request.group_id, request.topics
         error = ErrorCode.NONE
         try:
             shard = await self._coordinator.shard(group_id)
             if group_id in shard.consumers:
-                who = getattr(asked, "member_id", None), getattr(asked, "member_epoch", -1)
-                error = shard.consumers[group_id].may_fetch(*who)
+                identity = getattr(request, "member_id", None), getattr(request, "member_epoch", -1)
+                error = shard.consumers[group_id].may_fetch(*identity)
         except NotReady:
             error = ErrorCode.COORDINATOR_NOT_AVAILABLE
         if error is not ErrorCode.NONE:
-            return _group(group_id, {}, error)
+            return _group_row(group_id, {}, error)
         known = shard.commits.get(group_id, {})
         if topics is None:
-            wanted: dict[str, list[int]] = {}
+            requested: dict[str, list[int]] = {}
             for name, index in sorted(known):
-                wanted.setdefault(name, []).append(index)
+                requested.setdefault(name, []).append(index)
         else:
-            wanted = {topic.name: list(topic.partition_indexes) for topic in topics}
+            requested = {topic.name: list(topic.partition_indexes) for topic in topics}
         rows = {
             name: [
-                _none(index, ErrorCode.UNSTABLE_OFFSET_COMMIT)
+                _empty_row(index, ErrorCode.UNSTABLE_OFFSET_COMMIT)
                 if stable and CommitKey(group_id, name, index) in shard.pending
-                else self._shown(name, index, known.get((name, index)))
-                async for index in in_turns(indexes, _A_TURN)
+                else self._offset_row(name, index, known.get((name, index)))
+                async for index in in_turns(indexes, _YIELD_EVERY)
             ]
-            for name, indexes in wanted.items()
+            for name, indexes in requested.items()
         }
-        return _group(group_id, rows, ErrorCode.NONE)
+        return _group_row(group_id, rows, ErrorCode.NONE)
 
-    def _shown(self, topic: str, index: int, commit: Commit | None) -> Fields:
-        if commit is None or self._of_an_older_topic(topic, index, commit):
-            return _none(index, ErrorCode.NONE)
+    def _offset_row(self, topic: str, index: int, commit: Commit | None) -> Fields:
+        if commit is None or self._is_stale(topic, index, commit):
+            return _empty_row(index, ErrorCode.NONE)
         return {
             "partition_index": index,
             "committed_offset": commit.offset,
@@ -194,36 +194,36 @@ class OffsetHandlers:
             "error_code": ErrorCode.NONE,
         }
 
-    def _of_an_older_topic(self, topic: str, index: int, commit: Commit) -> bool:
-        """A topic that was deleted and made again starts without offsets."""
+    def _is_stale(self, topic: str, index: int, commit: Commit) -> bool:
+        """Return whether *commit* belongs to a deleted topic of the same name. A re-created topic has no offsets."""
         current = self._topics.topic_id(topic, index)
         return not {None, NO_ID} & {current, commit.topic_id} and current != commit.topic_id
 
 
-def not_kept(why: NotReady | NoRoom | GroupTooLarge, group_id: str) -> ErrorCode:
-    """What the committer hears whose offsets could not be written."""
-    if isinstance(why, NotReady):
+def not_kept(error: NotReady | NoRoom | GroupTooLarge, group_id: str) -> ErrorCode:
+    """Return the error code for offsets that could not be written, and log it if a limit was exceeded."""
+    if isinstance(error, NotReady):
         return ErrorCode.COORDINATOR_NOT_AVAILABLE
-    log.warning("offsets refused", extra={"group": group_id, "why": str(why)})
-    return ErrorCode.POLICY_VIOLATION if isinstance(why, NoRoom) else ErrorCode.UNKNOWN_SERVER_ERROR
+    log.warning("offset commit rejected", extra={"group": group_id, "why": str(error)})
+    return ErrorCode.POLICY_VIOLATION if isinstance(error, NoRoom) else ErrorCode.UNKNOWN_SERVER_ERROR
 
 
 async def committed(topic: Any, errors: Mapping[tuple[str, int], ErrorCode]) -> Fields:
     rows: list[Fields] = []
-    async for part in in_turns(topic.partitions, _A_TURN):
+    async for part in in_turns(topic.partitions, _YIELD_EVERY):
         index = part.partition_index
         rows.append({"partition_index": index, "error_code": errors[topic.name, index]})
     return {"name": topic.name, "partitions": rows}
 
 
-def _none(index: int, error: object) -> Fields:
-    return {"partition_index": index, **_NOTHING, "error_code": error}
+def _empty_row(index: int, error: object) -> Fields:
+    return {"partition_index": index, **_NO_OFFSET, "error_code": error}
 
 
-def _refused(topic: Any, error: object) -> Fields:
-    return {"name": topic.name, "partitions": [_none(index, error) for index in topic.partition_indexes]}
+def _topic_error(topic: Any, error: object) -> Fields:
+    return {"name": topic.name, "partitions": [_empty_row(index, error) for index in topic.partition_indexes]}
 
 
-def _group(group_id: str, rows: Mapping[str, list[Fields]], error: ErrorCode) -> Fields:
+def _group_row(group_id: str, rows: Mapping[str, list[Fields]], error: ErrorCode) -> Fields:
     topics = [{"name": name, "partitions": partitions} for name, partitions in rows.items()]
     return {"group_id": group_id, "topics": topics, "error_code": error}

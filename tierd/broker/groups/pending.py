@@ -1,4 +1,4 @@
-"""Offsets committed inside transactions that have no marker yet: stored, but not to be seen. Pure."""
+"""Offsets committed in open transactions. They are in the log but stay invisible until the commit marker."""
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
@@ -7,65 +7,65 @@ from tierd.broker.groups.codec import Commit, CommitKey
 
 
 class PendingOffsets:
-    """Of one partition of the topic, by producer id."""
+    """The pending transactional offsets of one `__consumer_offsets` partition, by producer id."""
 
     def __init__(self) -> None:
         self._by_producer: dict[int, dict[CommitKey, Commit]] = {}
-        self._holders: dict[str, Counter[CommitKey]] = {}
-        """By group: how many transactions are about to commit each key."""
+        self._key_counts: dict[str, Counter[CommitKey]] = {}
+        """For each group, the number of open transactions that have a pending commit for each key."""
 
     def __contains__(self, key: CommitKey) -> bool:
-        return key in self._holders.get(key.group, ())
+        return key in self._key_counts.get(key.group, ())
 
     def of_group(self, group_id: str) -> Collection[CommitKey]:
-        return self._holders.get(group_id, ())
+        return self._key_counts.get(group_id, ())
 
     @property
     def groups(self) -> Collection[str]:
-        """Those that have any."""
-        return self._holders.keys()
+        """The ids of the groups that have pending offsets."""
+        return self._key_counts.keys()
 
     def commits(self) -> Iterator[tuple[CommitKey, Commit]]:
-        for held in self._by_producer.values():
-            yield from held.items()
+        for offsets in self._by_producer.values():
+            yield from offsets.items()
 
     def get(self, producer_id: int, key: CommitKey) -> Commit | None:
         return self._by_producer.get(producer_id, {}).get(key)
 
     def put(self, producer_id: int, commits: Iterable[tuple[CommitKey, Commit]]) -> None:
-        """A later commit of the same transaction takes the place of an earlier one."""
-        held = self._by_producer.setdefault(producer_id, {})
+        """Add pending offsets, replacing the transaction's earlier commits for the same keys."""
+        offsets = self._by_producer.setdefault(producer_id, {})
         for key, commit in commits:
-            if key not in held:
-                self._holders.setdefault(key.group, Counter())[key] += 1
-            held[key] = commit
+            if key not in offsets:
+                self._key_counts.setdefault(key.group, Counter())[key] += 1
+            offsets[key] = commit
 
     def take(self, producer_id: int) -> dict[CommitKey, Commit]:
-        """The transaction has ended: what it was about to commit."""
-        held = self._by_producer.pop(producer_id, {})
-        for key in held:
-            self._let_go(key)
-        return held
+        """Remove and return the offsets of a transaction that has ended."""
+        offsets = self._by_producer.pop(producer_id, {})
+        for key in offsets:
+            self._release(key)
+        return offsets
 
     def drop(self, key: CommitKey) -> list[Commit]:
-        """The offset was deleted meanwhile: no transaction brings it back. What they held."""
+        """Remove and return all pending commits of a deleted offset, so that no transaction restores it."""
         dropped = []
-        for held in self._by_producer.values():
-            if key in held:
-                dropped.append(held.pop(key))
-                self._let_go(key)
+        for offsets in self._by_producer.values():
+            if key in offsets:
+                dropped.append(offsets.pop(key))
+                self._release(key)
         return dropped
 
-    def _let_go(self, key: CommitKey) -> None:
-        holders = self._holders[key.group]
-        holders[key] -= 1
-        if not holders[key]:
-            del holders[key]
-        if not holders:
-            del self._holders[key.group]
+    def _release(self, key: CommitKey) -> None:
+        counts = self._key_counts[key.group]
+        counts[key] -= 1
+        if not counts[key]:
+            del counts[key]
+        if not counts:
+            del self._key_counts[key.group]
 
 
 def holds(known: Commit | None, commit: Commit) -> bool:
-    """Whether *commit*, whose transaction has just ended well, is what counts: the record written later does, so that
-    the same holds after a compaction, which keeps no marker's place."""
+    """Return whether a transactional *commit* replaces *known*. The later record wins, not the later marker, so that
+    the result is the same after log compaction."""
     return known is None or known.written_at < commit.written_at

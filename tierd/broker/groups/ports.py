@@ -1,4 +1,4 @@
-"""What groups need of the broker around them."""
+"""Types and broker interfaces shared by the group coordinator and the transaction coordinator."""
 
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import Any, Final, NamedTuple, Protocol
@@ -14,34 +14,30 @@ Handler = Callable[[RequestHeader, Any], Awaitable[Mapping[str, object]]]
 
 
 class Layout(NamedTuple):
-    """A topic as it is now."""
+    """A topic's current id and partition count."""
 
     topic_id: Uuid
     partitions: int
 
 
 class Topics(Protocol):
-    """Looks up what offsets are committed for."""
+    """Read-only access to the broker's topic metadata."""
 
     def topic_id(self, topic: str, partition: int) -> Uuid | None:
-        """The id of *topic*, NO_ID when it is only read since nobody knows its id; None when it or the partition does
-        not exist."""
+        """Return the topic's id: NO_ID if it is read-only for lack of an id, None if the partition does not exist."""
 
     def layout(self, topic: str) -> Layout | None:
-        """Its id and number of partitions; None when it does not exist."""
+        """Return the topic's id and partition count, or None if it does not exist."""
 
     def names(self) -> Collection[str]:
-        """Of all topics, internal ones too."""
+        """Return the names of all topics, including internal ones."""
 
     def name_of(self, topic_id: Uuid) -> str | None:
-        """The name of the topic with that id; None when there is none."""
+        """Return the name of the topic with this id, or None if there is none."""
 
 
 class Nodes(Protocol):
-    """Looks up who is responsible for a key."""
+    """Finds the coordinator of a group (key type 0) or a transactional id (key type 1)."""
 
     def coordinator(self, key_type: int, key: str, listener: str) -> tuple[int, str, int] | None:
-        """(node id, host, port) of the coordinator of a group (type 0) or transactional id (1); None: nobody now.
-
-        As clients of *listener* reach it.
-        """
+        """Return the coordinator's (node id, host, port) as advertised on *listener*, or None if there is none."""

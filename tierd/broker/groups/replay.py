@@ -1,4 +1,4 @@
-"""What one partition of `__consumer_offsets` says, read from its first batch to its last. Pure; runs in a thread."""
+"""Rebuilds groups and offsets by replaying one partition of `__consumer_offsets`. Does no I/O; runs in a thread."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -15,20 +15,19 @@ from tierd.storage.records import Record
 
 @dataclass(slots=True)
 class GroupReplay:
-    """Feed whole batches in order; then `groups` and `commits` are what holds."""
+    """Call `feed` with complete batches in log order. The fields then hold the partition's current state."""
 
     where: str
     groups: dict[str, StoredGroup] = field(default_factory=dict)
     commits: dict[CommitKey, Commit] = field(default_factory=dict)
     consumers: ConsumerReplay = field(default_factory=ConsumerReplay)
     pending: PendingOffsets = field(default_factory=PendingOffsets)
-    """What open transactions are about to commit."""
     _damaged: dict[bytes, tuple[str | None, str]] = field(default_factory=dict)
-    """By key, those whose last record cannot be decoded: the group that the key names, and why."""
+    """The group id and the error for each key whose latest record cannot be decoded."""
 
     def without_damaged(self) -> dict[str, str]:
-        """Drop the groups of which nobody knows all that holds; give them, and why."""
-        damaged = {group: why for group, why in self._damaged.values() if group is not None}
+        """Remove the groups that have an undecodable record, and return the error of each by group id."""
+        damaged = {group: problem for group, problem in self._damaged.values() if group is not None}
         for group in damaged:
             self.groups.pop(group, None)
             self.consumers.groups.pop(group, None)
@@ -38,30 +37,30 @@ class GroupReplay:
 
     @property
     def wrong(self) -> Iterator[str]:
-        """What could not be decoded, a line each."""
-        for group, why in self._damaged.values():
-            then = "the record is passed over" if group is None else f"group {group!r} is not served, the others are"
-            yield f"{why}; {then}"
+        """One message for each record that could not be decoded."""
+        for group, problem in self._damaged.values():
+            effect = "the record is skipped" if group is None else f"only group {group!r} is unavailable"
+            yield f"{problem}; {effect}"
 
     def feed(self, chunk: bytes | memoryview) -> None:
-        """Raises DamagedRecords."""
+        """Apply the batches in *chunk*. Raise an error if a batch or a transaction marker is corrupt."""
         for header, record in sound_records(chunk, self.where):
             if header.control:
-                self._end(header, record)
+                self._apply_marker(header, record)
             elif record.key is not None:
-                self._take(header, record, bytes(record.key))
+                self._apply_record(header, record, bytes(record.key))
 
-    def _end(self, header: BatchHeader, record: Record) -> None:
+    def _apply_marker(self, header: BatchHeader, record: Record) -> None:
         try:
             kind = parse_control(record)[0]
         except CorruptFile as error:
             raise DamagedRecords(self.where, record.offset, error.reason) from error
-        decided = self.pending.take(header.producer_id)
+        offsets = self.pending.take(header.producer_id)
         if kind == ControlType.COMMIT:
-            held = {key: commit for key, commit in decided.items() if holds(self.commits.get(key), commit)}
-            self.commits.update(held)
+            winners = {key: commit for key, commit in offsets.items() if holds(self.commits.get(key), commit)}
+            self.commits.update(winners)
 
-    def _take(self, header: BatchHeader, record: Record, raw_key: bytes) -> None:
+    def _apply_record(self, header: BatchHeader, record: Record, raw_key: bytes) -> None:
         self._damaged.pop(raw_key, None)
         try:
             self._decode(header, record, raw_key)
@@ -73,14 +72,14 @@ class GroupReplay:
         if key is None:
             self.consumers.take(raw_key, record.value, self.where)
         if isinstance(key, CommitKey):
-            self._take_commit(header, record, key)
+            self._apply_commit(header, record, key)
         elif key is not None:
             if record.value is None:
                 self.groups.pop(key, None)
             else:
                 self.groups[key] = decode_group(record.value, self.where)
 
-    def _take_commit(self, header: BatchHeader, record: Record, key: CommitKey) -> None:
+    def _apply_commit(self, header: BatchHeader, record: Record, key: CommitKey) -> None:
         if record.value is None:
             self.commits.pop(key, None)
             self.pending.drop(key)

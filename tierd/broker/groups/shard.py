@@ -1,4 +1,4 @@
-"""The groups of one partition of `__consumer_offsets`, as they are held in memory."""
+"""The in-memory groups and offsets of one partition of `__consumer_offsets`."""
 
 from dataclasses import dataclass, field
 
@@ -12,49 +12,48 @@ from tierd.wire.errors import ErrorCode
 
 @dataclass(slots=True)
 class Shard:
-    """The groups of one partition of the topic."""
+    """All groups whose id hashes to partition *index*."""
 
     index: int
     groups: dict[str, Group] = field(default_factory=dict)
     consumers: dict[str, ConsumerGroup] = field(default_factory=dict)
-    """Those of the consumer protocol; no name is in both."""
+    """KIP-848 groups. A group id is never both here and in `groups`, which holds the classic ones."""
     commits: dict[str, dict[tuple[str, int], Commit]] = field(default_factory=dict)
-    """By group, then topic and partition."""
+    """Committed offsets by group id, then by (topic, partition)."""
     pending: PendingOffsets = field(default_factory=PendingOffsets)
-    """What open transactions are about to commit."""
     damaged: dict[str, str] = field(default_factory=dict)
-    """Groups that are not served: nobody knows all that holds for them, and why."""
+    """The error for each group that is unavailable because one of its records cannot be decoded."""
 
     def keeps_offsets(self, group_id: str) -> bool:
-        """Whether the group has offsets, or an open transaction is about to commit some."""
+        """Return whether the group has committed or pending offsets."""
         return bool(self.commits.get(group_id) or self.pending.of_group(group_id))
 
     def may_commit_alone(self, group_id: str, generation: int, no_group: ErrorCode) -> ErrorCode:
-        """Where there is no group of the name anyone may keep offsets under it, but as no member of it.
+        """Check a commit to a group that does not exist. Only a client that claims no generation may commit.
 
-        *no_group* says that there is none.
+        *no_group* is the error code with which this API version reports an unknown group.
         """
         if generation < 0:
             return ErrorCode.NONE
-        # Where there are offsets already Kafka has made a group of them, without members.
+        # Kafka creates an empty group at the first such commit, so it would report an unknown member instead.
         return ErrorCode.UNKNOWN_MEMBER_ID if self.keeps_offsets(group_id) else no_group
 
     def offsets_of(self, group_id: str) -> set[CommitKey]:
-        """All of them."""
-        known = {CommitKey(group_id, *place) for place in self.commits.get(group_id, ())}
+        """Return the keys of the group's committed and pending offsets."""
+        known = {CommitKey(group_id, *tp) for tp in self.commits.get(group_id, ())}
         return known | set(self.pending.of_group(group_id))
 
     def of_topic(self, topic: str, topic_id: Uuid) -> list[CommitKey]:
-        """Whose offsets go with the topic, those of open transactions among them."""
-        held = [
-            (CommitKey(group_id, *place), commit)
+        """Return the keys of the committed and pending offsets that must be deleted with the topic."""
+        offsets = [
+            (CommitKey(group_id, *tp), commit)
             for group_id, commits in self.commits.items()
-            for place, commit in commits.items()
+            for tp, commit in commits.items()
         ]
-        held += self.pending.commits()
-        mine = [key for key, commit in held if key.topic == topic and commit.topic_id in (None, NO_ID, topic_id)]
-        return list(dict.fromkeys(mine))
+        offsets += self.pending.commits()
+        keys = [key for key, commit in offsets if key.topic == topic and commit.topic_id in (None, NO_ID, topic_id)]
+        return list(dict.fromkeys(keys))
 
     def names(self) -> list[str]:
-        """Of all groups, those that only keep offsets among them."""
+        """Return all group ids, including those that only have offsets."""
         return list(dict.fromkeys([*self.commits, *self.groups, *self.consumers, *self.pending.groups]))

@@ -1,17 +1,17 @@
-"""Which topics a group reads, as far as its members say so in a form that is known."""
+"""Determines which topics a classic group subscribes to, from its members' metadata."""
 
 from tierd.broker.groups.embedded import CONSUMER, NotUnderstood, read_subscription
 from tierd.broker.groups.machine import Group
 
 
 def reads(group: Group | None, topic: str) -> bool:
-    """Whether a member may be reading *topic*: also when a consumer group says it in a form that nobody understands."""
+    """Return whether a member may subscribe to *topic*. This is assumed if a consumer's subscription is unknown."""
     topics = topics_of(group)
     return topic in topics if topics is not None else group is not None and group.protocol_type == CONSUMER
 
 
 def topics_of(group: Group | None) -> frozenset[str] | None:
-    """The topics of all members together; None when that is not known."""
+    """Return the union of the members' subscriptions, or None if it cannot be determined."""
     if group is None or group.protocol_type != CONSUMER:
         return None
     if not group.members:

@@ -1,4 +1,4 @@
-"""TxnOffsetCommit: offsets that count only if the transaction in which they are committed does."""
+"""Transactional offset commits: the TxnOffsetCommit handler, and the effect of transaction markers on offsets."""
 
 from typing import Any
 
@@ -16,7 +16,7 @@ from tierd.wire.api import ApiKey
 from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader
 
-_ADDS_FROM = 5
+_IMPLICIT_ADD_VERSION = 5
 
 
 class TxnOffsets:
@@ -29,47 +29,48 @@ class TxnOffsets:
         self._verifier = verifier
 
     async def __call__(self, header: RequestHeader, request: Any) -> Fields:
-        """One error for all when group or transaction do not accept it; else what is wrong with each partition."""
-        wanted = await self._offsets.wanted(request)
-        errors = wanted.errors
-        if wanted.good:
-            refusal = await self._commit(request, header.version, wanted)
-            errors = {place: error or refusal for place, error in errors.items()}
+        """Commit offsets. If the group or the transaction rejects the request, every valid partition gets that
+        error."""
+        validated = await self._offsets.wanted(request)
+        errors = validated.errors
+        if validated.good:
+            commit_error = await self._commit(request, header.version, validated)
+            errors = {tp: error or commit_error for tp, error in errors.items()}
         return {"topics": [await committed(topic, errors) for topic in request.topics]}
 
-    async def _commit(self, request: Any, version: int, wanted: Wanted) -> ErrorCode:
+    async def _commit(self, request: Any, version: int, validated: Wanted) -> ErrorCode:
         if not request.group_id:
             return ErrorCode.INVALID_GROUP_ID
         try:
             shard = await self._coordinator.shard(request.group_id)
         except NotReady:
             return ErrorCode.COORDINATOR_NOT_AVAILABLE
-        refusal = await self._verify(shard, request, version)
-        # From here to the append nothing is awaited: until then the transaction goes on.
-        if refusal is ErrorCode.NONE:
-            refusal = self._may_commit(shard, request)
-        if refusal is not ErrorCode.NONE:
-            return refusal
-        self._offsets.look_again(wanted)
+        error = await self._verify(shard, request, version)
+        # Do not await between the verification and the append, or the transaction could end in between.
+        if error is ErrorCode.NONE:
+            error = self._check_member(shard, request)
+        if error is not ErrorCode.NONE:
+            return error
+        self._offsets.look_again(validated)
         producer = request.producer_id, request.producer_epoch
         try:
-            self._store.commit(shard, request.group_id, wanted.good, producer)
+            self._store.commit(shard, request.group_id, validated.good, producer)
         except ProducerFenced:
             return ErrorCode.INVALID_PRODUCER_EPOCH
-        except (NotReady, NoRoom, GroupTooLarge) as why:
-            return not_kept(why, request.group_id)
+        except (NotReady, NoRoom, GroupTooLarge) as failure:
+            return not_kept(failure, request.group_id)
         return ErrorCode.NONE
 
     async def _verify(self, shard: Shard, request: Any, version: int) -> ErrorCode:
-        place = TopicPartition(OFFSETS_TOPIC, shard.index)
-        question = Question(request.transactional_id, request.producer_id, request.producer_epoch, (place,))
-        if self._verifier.covers(question):
+        tp = TopicPartition(OFFSETS_TOPIC, shard.index)
+        query = Question(request.transactional_id, request.producer_id, request.producer_epoch, (tp,))
+        if self._verifier.covers(query):
             return ErrorCode.NONE
-        found = await self._verifier.verify(question, add=version >= _ADDS_FROM)
-        return told(found.get(place, ErrorCode.NONE), ApiKey.TXN_OFFSET_COMMIT, version)
+        errors = await self._verifier.verify(query, add=version >= _IMPLICIT_ADD_VERSION)
+        return told(errors.get(tp, ErrorCode.NONE), ApiKey.TXN_OFFSET_COMMIT, version)
 
-    def _may_commit(self, shard: Shard, request: Any) -> ErrorCode:
-        """Before version 3 a producer cannot say which member it commits for: then anybody may, as in Kafka."""
+    def _check_member(self, shard: Shard, request: Any) -> ErrorCode:
+        """Check group membership. Before version 3 the request has no member id, so it is accepted, as in Kafka."""
         group = shard.groups.get(request.group_id)
         generation = getattr(request, "generation_id", -1)
         member_id, instance_id = getattr(request, "member_id", ""), getattr(request, "group_instance_id", None)

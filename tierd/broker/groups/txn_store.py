@@ -1,4 +1,4 @@
-"""Offsets that open transactions are about to commit: written, held back, and seen or dropped with the marker."""
+"""Pending transactional offsets: written to the log at once, then applied or discarded when the marker arrives."""
 
 from dataclasses import replace
 
@@ -16,34 +16,34 @@ from tierd.broker.groups.shard import Shard
 
 
 class TransactionalOffsets:
-    """Implements `markers.HeldOffsets`. Loop thread only."""
+    """Writes transactional offsets and applies transaction markers to them. Event loop thread only."""
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
 
     def commit(self, shard: Shard, group_id: str, commits: Commits, producer: tuple[int, int]) -> None:
-        """Write *commits* as part of the transaction of *producer* (id, epoch).
+        """Write *commits* in the transaction of *producer* (id, epoch).
 
-        Raises NotReady, NoRoom, GroupTooLarge and ProducerFenced; then none of them is part of it.
+        On ProducerFenced or any of the `groups.errors` exceptions, none of them is written.
         """
         self._coordinator.check_number(group_id, len(commits))
-        places = {place: CommitKey(group_id, *place) for place in commits}
-        grown_bytes = sum(commit_bytes(place[0], commit) for place, commit in commits.items())
-        known = [shard.pending.get(producer[0], key) for key in places.values()]
-        growth_bytes = grown_bytes - sum(commit_bytes(p[0], c) for p, c in zip(places, known, strict=True) if c)
+        keys = {tp: CommitKey(group_id, *tp) for tp in commits}
+        new_bytes = sum(commit_bytes(tp[0], commit) for tp, commit in commits.items())
+        known = [shard.pending.get(producer[0], key) for key in keys.values()]
+        growth_bytes = new_bytes - sum(commit_bytes(p[0], c) for p, c in zip(keys, known, strict=True) if c)
         self._coordinator.memory.take(growth_bytes, group_id)
         try:
-            most_bytes = self._coordinator.most_record_bytes
+            max_bytes = self._coordinator.most_record_bytes
             rows = self._coordinator.commit_rows(group_id, commits)
-            written_at = self._coordinator.write(shard, rows, most_bytes, producer)
+            written_at = self._coordinator.write(shard, rows, max_bytes, producer)
         except TierdError:
             self._coordinator.memory.held_bytes -= growth_bytes
             raise
-        placed = enumerate(commits.items(), written_at)
-        shard.pending.put(producer[0], [(places[p], replace(commit, written_at=at)) for at, (p, commit) in placed])
+        numbered = enumerate(commits.items(), written_at)
+        shard.pending.put(producer[0], [(keys[p], replace(commit, written_at=at)) for at, (p, commit) in numbered])
 
     async def ready(self, partition: int) -> bool:
-        """Read that partition when it has not been yet; False when that cannot be done now."""
+        """Load this partition of `__consumer_offsets` if necessary. Return False if that fails."""
         try:
             await self._coordinator.load(partition)
         except NotReady:
@@ -51,18 +51,18 @@ class TransactionalOffsets:
         return True
 
     def ended(self, partition: int, producer_id: int, *, commit: bool) -> None:
-        """The marker is in the log: let what the transaction committed be seen, or drop it. After `ready`."""
+        """Apply or discard a transaction's offsets once its marker is in the log. The partition must be loaded."""
         shard = self._coordinator.loaded(partition)
         assert shard is not None
         for key, committed in shard.pending.take(producer_id).items():
             self._coordinator.memory.held_bytes -= commit_bytes(key.topic, committed)
             if commit:
-                self._let_be_seen(shard, key, committed)
+                self._apply(shard, key, committed)
 
-    def _let_be_seen(self, shard: Shard, key: CommitKey, committed: Commit) -> None:
-        place = key.topic, key.partition
-        if holds(shard.commits.get(key.group, {}).get(place), committed):
+    def _apply(self, shard: Shard, key: CommitKey, committed: Commit) -> None:
+        tp = key.topic, key.partition
+        if holds(shard.commits.get(key.group, {}).get(tp), committed):
             self._coordinator.memory.held_bytes += offsets_growth_bytes(
-                key.group, shard.commits.get(key.group), {place: committed}
+                key.group, shard.commits.get(key.group), {tp: committed}
             )
-            shard.commits.setdefault(key.group, {})[place] = committed
+            shard.commits.setdefault(key.group, {})[tp] = committed

@@ -1,4 +1,4 @@
-"""Which assignment protocol a group uses: each member votes for its favourite among those that all speak."""
+"""Selection of a classic group's protocol: each member votes for its first choice among those that all support."""
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
@@ -6,11 +6,11 @@ from collections.abc import Iterable, Mapping
 from tierd.broker.groups.model import Member
 
 Names = tuple[str, ...]
-"""What one member speaks, its favourite first."""
+"""The protocol names that one member supports, in order of preference."""
 
 
 class Ballots:
-    """Which lists of names members give, and how many give each: few, however many members there are."""
+    """Counts the members for each distinct preference list. Even large groups have few distinct lists."""
 
     def __init__(self) -> None:
         self.lists: dict[Names, int] = {}
@@ -27,13 +27,13 @@ class Ballots:
 
 
 def common_protocols(lists: Iterable[Names]) -> set[str]:
-    """Names that every member speaks."""
+    """Return the protocols that every member supports."""
     sets = [set(names) for names in lists]
     return set.intersection(*sets) if sets else set()
 
 
 def vote(lists: Mapping[Names, int]) -> str | None:
-    """The protocol with most votes, among equals that of the list given first; None when they have none in common."""
+    """Return the protocol with the most votes, or None if none is common to all. The earlier list wins a tie."""
     common = common_protocols(lists)
     votes: Counter[str] = Counter()
     for names, members in lists.items() if common else ():

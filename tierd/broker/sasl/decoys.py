@@ -1,6 +1,6 @@
-"""What is shown of a name that nobody has: as what is kept of others looks, and the same at each try.
+"""Fake SCRAM credentials for unknown user names. They resemble real ones and are the same on every attempt.
 
-Else iterations, salt or the time that a password takes would tell who exists.
+Without them, the iteration count, the salt or the response time would reveal which users exist.
 """
 
 import hashlib
@@ -13,56 +13,58 @@ from typing import Final
 
 from tierd.broker.sasl.scram import LEAST_ITERATIONS, SALT_BYTES, Credential, Mechanism, credential_of
 
-_TEXT: Final = b"0123456789abcdefghijklmnopqrstuvwxyz"
-"""Of these are the salts that Kafka's tools make."""
+_SALT_ALPHABET: Final = b"0123456789abcdefghijklmnopqrstuvwxyz"
+"""The characters of the salts that Kafka's tools generate."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class Looks:
-    """Of a credential, to who does not know the password."""
+class _Profile:
+    """The properties of a credential that a client can observe without knowing the password."""
 
     mechanism: Mechanism
     iterations: int = LEAST_ITERATIONS
     salt_bytes: int = SALT_BYTES
     text: bool = False
-    """The salt is text."""
+    """Whether the salt consists of `_SALT_ALPHABET` characters only."""
 
     @classmethod
-    def of(cls, mechanism: Mechanism, one: Credential) -> "Looks":
-        return cls(mechanism, one.iterations, len(one.salt), set(one.salt) <= set(_TEXT))
+    def of(cls, mechanism: Mechanism, credential: Credential) -> "_Profile":
+        return cls(mechanism, credential.iterations, len(credential.salt), set(credential.salt) <= set(_SALT_ALPHABET))
 
 
 class Decoys:
-    """For one state of the users."""
+    """Generates decoy credentials for one snapshot of the user table."""
 
-    def __init__(self, kept: Mapping[tuple[str, Mechanism], Credential], secret: bytes) -> None:
-        """*secret*: as long as it is the same, so are the decoys for the same kinds of users."""
+    def __init__(self, credentials: Mapping[tuple[str, Mechanism], Credential], secret: bytes) -> None:
+        """The decoys stay the same as long as *secret* and the set of credential profiles do."""
         self._secret = secret
-        of: defaultdict[Mechanism, set[Looks]] = defaultdict(set)
-        first: dict[str, Looks] = {}
-        for (user, mechanism), one in sorted(kept.items(), key=lambda item: item[0]):
-            looks = Looks.of(mechanism, one)
-            of[mechanism].add(looks)
-            first.setdefault(user, looks)
-        self._of = {mechanism: sorted(of[mechanism]) or [Looks(mechanism)] for mechanism in Mechanism}
-        self._first = sorted(set(first.values())) or [Looks(Mechanism.SCRAM_SHA_256)]
+        by_mechanism: defaultdict[Mechanism, set[_Profile]] = defaultdict(set)
+        first: dict[str, _Profile] = {}
+        for (user, mechanism), credential in sorted(credentials.items(), key=lambda item: item[0]):
+            profile = _Profile.of(mechanism, credential)
+            by_mechanism[mechanism].add(profile)
+            first.setdefault(user, profile)
+        self._by_mechanism = {
+            mechanism: sorted(by_mechanism[mechanism]) or [_Profile(mechanism)] for mechanism in Mechanism
+        }
+        self._first = sorted(set(first.values())) or [_Profile(Mechanism.SCRAM_SHA_256)]
 
     def of(self, mechanism: Mechanism, user: str) -> Credential:
-        """For SCRAM."""
-        return self._made(self._chosen(self._of[mechanism], user), user)
+        """Return the decoy for a SCRAM exchange."""
+        return self._generate(self._choose(self._by_mechanism[mechanism], user), user)
 
     def first(self, user: str) -> tuple[Mechanism, Credential]:
-        """For PLAIN, which tries the first mechanism that a user has."""
-        looks = self._chosen(self._first, user)
-        return looks.mechanism, self._made(looks, user)
+        """Return the decoy for PLAIN, which checks the password against the user's first mechanism."""
+        profile = self._choose(self._first, user)
+        return profile.mechanism, self._generate(profile, user)
 
-    def _chosen(self, looks: Sequence[Looks], user: str) -> Looks:
+    def _choose(self, profiles: Sequence[_Profile], user: str) -> _Profile:
         number = int.from_bytes(hmac.digest(self._secret, b"looks" + user.encode(), "sha256"), "big")
-        return looks[number % len(looks)]
+        return profiles[number % len(profiles)]
 
-    def _made(self, looks: Looks, user: str) -> Credential:
-        seed = hmac.digest(self._secret, bytes([looks.mechanism]) + user.encode(), "sha256")
-        salt = hashlib.shake_256(seed).digest(looks.salt_bytes)
-        if looks.text:
-            salt = bytes(_TEXT[byte % len(_TEXT)] for byte in salt)
-        return credential_of(looks.mechanism, os.urandom(32), salt, looks.iterations)
+    def _generate(self, profile: _Profile, user: str) -> Credential:
+        seed = hmac.digest(self._secret, bytes([profile.mechanism]) + user.encode(), "sha256")
+        salt = hashlib.shake_256(seed).digest(profile.salt_bytes)
+        if profile.text:
+            salt = bytes(_SALT_ALPHABET[byte % len(_SALT_ALPHABET)] for byte in salt)
+        return credential_of(profile.mechanism, os.urandom(32), salt, profile.iterations)

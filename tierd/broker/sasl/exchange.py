@@ -1,4 +1,4 @@
-"""What all SASL mechanisms are to the connection: tokens in, tokens out, and in the end a name."""
+"""The interface that every SASL mechanism implements: an exchange of tokens that ends with a user name."""
 
 from typing import Protocol
 
@@ -6,25 +6,25 @@ from tierd.base.errors import TierdError
 
 
 class AuthenticationFailed(TierdError):
-    """The client is not who it says, or says it wrongly. The text is for the log and holds no secret."""
+    """The credentials are wrong or the message is malformed. The text is logged and must not contain secrets."""
 
-    def __init__(self, why: str, *, told: str | None = None, user: str | None = None) -> None:
-        """*told*: what the client hears; None: as little as Kafka tells. *user*: who it said it was."""
-        super().__init__(why)
-        self.told = told
+    def __init__(self, reason: str, *, client_message: str | None = None, user: str | None = None) -> None:
+        """*client_message* replaces Kafka's generic error text in the response. *user* is the claimed name."""
+        super().__init__(reason)
+        self.client_message = client_message
         self.user = user
 
 
 class Exchange(Protocol):
-    """One authentication by one mechanism."""
+    """The server side of one authentication attempt."""
 
     @property
     def user(self) -> str | None:
-        """Who the client is; None until that is sure."""
+        """The authenticated user, or None until the exchange has succeeded."""
 
     @property
     def expires_ms(self) -> int | None:
-        """Wall clock until which it is so; None: no end."""
+        """The wall-clock time at which the credential expires, or None if it does not."""
 
     async def step(self, token: bytes) -> bytes:
-        """The answer to what the client says. Raises AuthenticationFailed."""
+        """Return the response to a client token. Raise AuthenticationFailed if it is rejected."""

@@ -1,4 +1,4 @@
-"""What a listener asks of its clients by SASL: mechanisms, times, and where passwords and keys are."""
+"""The SASL configuration of a listener: its mechanisms, session lifetime and sources of credentials."""
 
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
@@ -19,21 +19,21 @@ if TYPE_CHECKING:
 
 
 _LONGEST_MS: Final = 3650 * DAY_MS
-"""A token may name a time that no calendar has."""
+"""Upper limit on a session's lifetime, because a token can carry an arbitrarily large expiry time."""
 
 
 def tokens_of(settings: Sasl) -> "Tokens | None":
-    """The keys of tokens, where tokens are asked for. Raises StartRefused when they are of no use."""
+    """Return a token validator if OAUTHBEARER is enabled. Refuse to start if its key file is unusable."""
     if "OAUTHBEARER" not in settings.mechanisms:
         return None
-    from tierd.broker.sasl.tokens import Tokens  # slow to import, and most listeners need none
+    from tierd.broker.sasl.tokens import Tokens  # slow to import and rarely needed
 
     return Tokens(settings.oauth)
 
 
 @dataclass(frozen=True, slots=True)
 class SaslSide:
-    """Of one listener, shared by its connections."""
+    """The SASL state that all connections of one listener share."""
 
     settings: Sasl
     users: Users
@@ -41,24 +41,23 @@ class SaslSide:
     clock: Clock
     counters: Counters
     lines: Budget
-    """How many may be written of failures: whoever tries one name after the other fills no disk."""
+    """Limits failure log lines, so that a client that tries many names cannot fill the disk."""
     audit: Audit | None = None
-    """Told of failures, if somebody wants to know."""
     failures: Doubling = field(default_factory=Doubling)
-    """Which are worth a line: clients that fail try again many times a second."""
+    """Suppresses repeated log lines, because failing clients retry many times a second."""
 
     @property
     def mechanisms(self) -> list[str]:
-        """What clients may choose from."""
+        """The enabled mechanisms, as listed in the handshake response."""
         return [name for name in MECHANISMS if name in self.settings.mechanisms]
 
     @property
     def asks_password(self) -> bool:
-        """Whether all of them need a user with a password."""
+        """Whether every enabled mechanism requires a user with a password."""
         return "OAUTHBEARER" not in self.settings.mechanisms
 
     def begin(self, mechanism: str) -> Exchange | None:
-        """None for a mechanism that is not enabled."""
+        """Start an exchange. Return None if *mechanism* is not enabled."""
         if mechanism not in self.settings.mechanisms:
             return None
         if mechanism == "PLAIN":
@@ -71,7 +70,7 @@ class SaslSide:
         return ScramExchange(Mechanism.named(mechanism), self.users.shown)
 
     def lifetime_ms(self, expires_ms: int | None) -> int | None:
-        """How long a client that is authenticated now may go on; None: for ever."""
-        most = self.settings.max_reauth_ms or None
-        left = None if expires_ms is None else min(max(expires_ms - self.clock.now_ms(), 0), _LONGEST_MS)
-        return min((one for one in (most, left) if one is not None), default=None)
+        """Return the lifetime of a session that is authenticated now, or None if it is unlimited."""
+        max_ms = self.settings.max_reauth_ms or None
+        remaining_ms = None if expires_ms is None else min(max(expires_ms - self.clock.now_ms(), 0), _LONGEST_MS)
+        return min((limit for limit in (max_ms, remaining_ms) if limit is not None), default=None)

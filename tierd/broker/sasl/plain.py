@@ -1,15 +1,15 @@
-"""PLAIN (RFC 4616): name and password as they are; for connections through TLS."""
+"""SASL/PLAIN (RFC 4616). The password is sent in clear text, so this is meant for TLS connections."""
 
 from collections.abc import Awaitable, Callable
 
 from tierd.broker.sasl.exchange import AuthenticationFailed
 
 Check = Callable[[str, str], Awaitable[bool]]
-"""Whether that is the password of that user."""
+"""Returns whether a (user, password) pair is valid."""
 
 
 class PlainExchange:
-    """One message. What the client is told are Kafka's words."""
+    """A single-message exchange. The error texts sent to the client are Kafka's."""
 
     expires_ms = None
 
@@ -21,19 +21,25 @@ class PlainExchange:
         try:
             parts = token.decode().split("\0")
         except UnicodeDecodeError:
-            raise AuthenticationFailed("a token that is no UTF-8") from None
+            raise AuthenticationFailed("token is not valid UTF-8") from None
         if len(parts) != 3:
-            told = f"Invalid SASL/PLAIN response: expected 3 tokens, got {len(parts)}"
-            raise AuthenticationFailed("not a message of PLAIN", told=told)
-        meant, name, password = parts
+            client_message = f"Invalid SASL/PLAIN response: expected 3 tokens, got {len(parts)}"
+            raise AuthenticationFailed("malformed PLAIN message", client_message=client_message)
+        authorization_id, name, password = parts
         if not name or not password:
             missing = "password" if name else "username"
-            raise AuthenticationFailed(f"no {missing}", told=f"Authentication failed: {missing} not specified")
-        if meant not in ("", name):
-            told = "Authentication failed: Client requested an authorization id that is different from username"
-            raise AuthenticationFailed("authorization id is not the user name", told=told, user=name)
+            raise AuthenticationFailed(
+                f"missing {missing}", client_message=f"Authentication failed: {missing} not specified"
+            )
+        if authorization_id not in ("", name):
+            client_message = (
+                "Authentication failed: Client requested an authorization id that is different from username"
+            )
+            raise AuthenticationFailed(
+                "authorization id differs from user name", client_message=client_message, user=name
+            )
         if not await self._check(name, password):
-            told = "Authentication failed: Invalid username or password"
-            raise AuthenticationFailed("no such user, or wrong password", told=told, user=name)
+            client_message = "Authentication failed: Invalid username or password"
+            raise AuthenticationFailed("unknown user or wrong password", client_message=client_message, user=name)
         self.user = name
         return b""

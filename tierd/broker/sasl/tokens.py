@@ -1,4 +1,4 @@
-"""OAUTHBEARER (RFC 7628): JWTs, checked against keys in a file; nobody is asked over the network."""
+"""SASL/OAUTHBEARER (RFC 7628). JWTs are verified against a local JWKS file; no network requests are made."""
 
 import json
 import re
@@ -16,9 +16,9 @@ _ALGORITHMS: Final = {
     "RSA": frozenset({"RS256", "RS384", "RS512", "PS256", "PS384", "PS512"}),
     "EC": frozenset({"ES256", "ES384", "ES512"}),
 }
-"""By type of key: a token does not choose what kind of key its key is."""
-_REFUSED: Final = b'{"status":"invalid_token"}'
-# What has matched is never tried in another way: who sends it has not said who it is, and could keep the loop for long.
+"""The permitted algorithms for each key type, so that a token cannot choose how its key is interpreted."""
+_INVALID_TOKEN: Final = b'{"status":"invalid_token"}'
+# The quantifiers are possessive, so that an unauthenticated client cannot stall the event loop through backtracking.
 _PAIR: Final = rb"[A-Za-z]++=[^\x01]*+\x01"
 _TOKEN: Final = rb"auth=[Bb]earer ++([A-Za-z0-9._~+/=-]++)\x01"
 _INITIAL: Final = re.compile(
@@ -27,47 +27,47 @@ _INITIAL: Final = re.compile(
 
 
 class BadKeys(TierdError):
-    """The file has no key that tokens may be signed with."""
+    """The JWKS file is unreadable or contains no usable signing key."""
 
 
 class TokenRefused(ValueError):
-    """The token is not to be trusted; the text says why and does not hold it."""
+    """A token failed validation. The message gives the reason and never contains the token."""
 
 
 @dataclass(frozen=True, slots=True)
 class Bearer:
-    """Who a good token speaks for."""
+    """The identity in a valid token."""
 
     user: str
     expires_ms: int
-    """Wall clock, with the skew that it is granted."""
+    """Wall-clock expiry time, including the permitted clock skew."""
 
 
 class Tokens:
-    """The keys of one listener, and what its tokens must say."""
+    """Validates the JWTs of one listener against its keys and expected claims."""
 
     def __init__(self, settings: OAuth) -> None:
-        """Raises StartRefused when the file is of no use."""
+        """Load the JWKS file, and refuse to start if it is unusable."""
         assert settings.jwks is not None
         self._settings = settings
         self._file = settings.jwks
-        audience = [one.strip() for one in (settings.audience or "").split(",")]
-        self._audience = [one for one in audience if one] or None
+        audience = [name.strip() for name in (settings.audience or "").split(",")]
+        self._audience = [name for name in audience if name] or None
         try:
             self._keys = read_keys(self._file)
         except BadKeys as error:
-            raise StartRefused(f"no OAUTHBEARER: {error}") from error
+            raise StartRefused(f"cannot enable OAUTHBEARER: {error}") from error
 
     @property
     def files(self) -> list[Path]:
         return [self._file]
 
     def renew(self) -> None:
-        """Any thread. Raises BadKeys; then nothing has changed."""
+        """Reload the keys. If that raises JwksError, the old keys stay in use. Thread-safe."""
         self._keys = read_keys(self._file)
 
     def check(self, token: str) -> Bearer:
-        """Raises TokenRefused."""
+        """Return the token's identity, or raise InvalidToken."""
         settings, claim = self._settings, self._settings.sub_claim
         try:
             key = self._key_for(jwt.get_unverified_header(token))
@@ -83,29 +83,29 @@ class Tokens:
         except jwt.PyJWTError as error:
             raise TokenRefused(str(error)) from error
         user = claims.get(claim)
-        if not isinstance(user, str) or not user or not _is_text(user):
-            raise TokenRefused(f"the claim {claim} names nobody")
+        if not isinstance(user, str) or not user or not _is_encodable(user):
+            raise TokenRefused(f"claim {claim} is not a valid user name")
         return Bearer(user, (int(claims["exp"]) + settings.clock_skew_s) * 1000)
 
     def _key_for(self, header: dict[str, Any]) -> jwt.PyJWK:
-        """By its id; a token without one is signed with the only key."""
-        wanted = header.get("kid")
-        found = [key for key in self._keys if wanted is None or key.key_id == wanted]
-        if len(found) != 1:
-            raise TokenRefused("no key in the file is the one that it is signed with")
-        # It may be anything that JSON has.
-        if str(header.get("alg")) not in _ALGORITHMS[str(found[0].key_type)]:
-            raise TokenRefused("it is not signed as its key signs")
-        return found[0]
+        """Return the key with the token's key id. A token without one is accepted only if there is a single key."""
+        key_id = header.get("kid")
+        keys = [key for key in self._keys if key_id is None or key.key_id == key_id]
+        if len(keys) != 1:
+            raise TokenRefused("the JWKS file has no unique key for the token's key id")
+        # "alg" can be any JSON value, including an unhashable one.
+        if str(header.get("alg")) not in _ALGORITHMS[str(keys[0].key_type)]:
+            raise TokenRefused("the token's algorithm does not match its key type")
+        return keys[0]
 
 
-def _is_text(name: str) -> bool:
-    """Whether a registry and other clients can be told of it: JSON has halves of characters, too."""
+def _is_encodable(name: str) -> bool:
+    """Return whether *name* can be encoded as UTF-8. JSON strings may contain unpaired surrogates."""
     return all(not "\ud800" <= char <= "\udfff" for char in name)
 
 
 def read_keys(path: Path) -> list[jwt.PyJWK]:
-    """Public keys for signatures. Raises BadKeys."""
+    """Return the signing keys in a JWKS file. Raise JwksError if there are none."""
     try:
         rows = json.loads(path.read_bytes())["keys"]
     except OSError as error:
@@ -114,12 +114,12 @@ def read_keys(path: Path) -> list[jwt.PyJWK]:
         raise BadKeys(f"{path}: not a JSON Web Key Set") from error
     keys = [key for row in rows if (key := _key(row)) is not None] if isinstance(rows, list) else []
     if not keys:
-        raise BadKeys(f"{path}: no RSA or EC key for signatures is in it")
+        raise BadKeys(f"{path}: contains no RSA or EC signing key")
     return keys
 
 
 def _key(row: Any) -> jwt.PyJWK | None:
-    """None for keys of other kinds, and for those that are not for signatures."""
+    """Parse a JWK. Return None if it is invalid, not an RSA or EC key, or not meant for signatures."""
     if not isinstance(row, dict) or row.get("kty") not in _ALGORITHMS or row.get("use", "sig") != "sig":
         return None
     try:
@@ -129,27 +129,27 @@ def _key(row: Any) -> jwt.PyJWK | None:
 
 
 class TokenExchange:
-    """One message, and one more when the token was refused."""
+    """A single-message exchange, with a second message if the token is rejected."""
 
     def __init__(self, tokens: Tokens) -> None:
         self._tokens = tokens
-        self._refused: str | None = None
+        self._rejection: str | None = None
         self.user: str | None = None
         self.expires_ms: int | None = None
 
     async def step(self, token: bytes) -> bytes:
-        if self._refused is not None:
-            raise AuthenticationFailed(self._refused, told=_REFUSED.decode())
-        found = _INITIAL.fullmatch(token)
-        if found is None:
-            raise AuthenticationFailed("not a message of OAUTHBEARER")
+        if self._rejection is not None:
+            raise AuthenticationFailed(self._rejection, client_message=_INVALID_TOKEN.decode())
+        match = _INITIAL.fullmatch(token)
+        if match is None:
+            raise AuthenticationFailed("malformed OAUTHBEARER message")
         try:
-            bearer = self._tokens.check(found[2].decode("ascii"))
+            bearer = self._tokens.check(match[2].decode("ascii"))
         except TokenRefused as error:
-            self._refused = f"the token is refused: {error}"
-            return _REFUSED  # The client must say something before it hears more.
-        if found[1] and found[1] != bearer.user.encode():
-            told = "Authentication failed: Client requested an authorization id that is different from the token's"
-            raise AuthenticationFailed("authorization id is not that of the token", told=told, user=bearer.user)
+            self._rejection = f"token rejected: {error}"
+            return _INVALID_TOKEN  # the client must acknowledge this before the exchange fails
+        if match[1] and match[1] != bearer.user.encode():
+            text = "Authentication failed: Client requested an authorization id that is different from the token's"
+            raise AuthenticationFailed("authorization id differs from token", client_message=text, user=bearer.user)
         self.user, self.expires_ms = bearer.user, bearer.expires_ms
         return b""

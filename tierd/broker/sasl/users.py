@@ -1,4 +1,4 @@
-"""Users and what is kept of their passwords: in the registry, read afresh each time, so that it is the only truth."""
+"""SCRAM credentials of SASL users. They are read from the registry on every use and never cached."""
 
 import asyncio
 import os
@@ -13,106 +13,106 @@ from tierd.broker.sasl.scram import Credential, Mechanism, matches
 
 _T = TypeVar("_T")
 Key = tuple[str, Mechanism]
-_DECOYS = "decoys"
-"""Where the registry has what decoys are made from: who comes again after a restart sees the same."""
+_DECOY_SEED_KEY = "decoys"
+"""Registry key of the secret from which decoys are derived. It is stored so that they survive a restart."""
 
 
 class Users:
-    """Loop thread only; waits are for threads of its own."""
+    """Call from the event loop only. Registry access and password hashing run in two dedicated threads."""
 
     def __init__(self, registry: Registry, removed: Callable[[Collection[str]], None] = lambda _: None) -> None:
-        """*removed*: told of those who have no password any more."""
+        """*removed* is called with the users whose last credential was deleted."""
         self._registry = registry
         self.removed = removed
         self._ongoing = Ongoing()
-        self._decoys: Decoys | None = None  # of the users as they are; only for the thread that looks
+        self._decoys: Decoys | None = None  # reset when users change; registry thread only
         self._secret = os.urandom(32)
-        self._looking = ThreadPoolExecutor(1, "users")
+        self._registry_thread = ThreadPoolExecutor(1, "users")
         self._hashing = ThreadPoolExecutor(1, "passwords")
 
     def nobody(self) -> bool:
-        """Whether there are no users at all. Reads the registry at once."""
+        """Return whether there are no users. This reads the registry synchronously."""
         return not self._registry.passwords()
 
     async def credential(self, user: str, mechanism: Mechanism) -> Credential | None:
-        """Raises OSError, TierdError."""
-        return (await self._look(lambda: credentials(self._registry, user))).get((user, mechanism))
+        """Return the user's credential, if any. May raise OSError or TierdError."""
+        return (await self._in_registry_thread(lambda: credentials(self._registry, user))).get((user, mechanism))
 
     async def shown(self, user: str, mechanism: Mechanism) -> tuple[Credential, bool]:
-        """The credential, or what looks as one, and which of them. Raises OSError, TierdError."""
+        """Return (credential, True), or (decoy, False) for an unknown user. May raise OSError or TierdError."""
 
-        def look() -> tuple[Credential, bool]:
-            decoy = self._decoys_now().of(mechanism, user)
-            kept = credentials(self._registry, user).get((user, mechanism))
-            return kept or decoy, kept is not None
+        def read() -> tuple[Credential, bool]:
+            decoy = self._get_decoys().of(mechanism, user)
+            stored = credentials(self._registry, user).get((user, mechanism))
+            return stored or decoy, stored is not None
 
-        return await self._look(look)
+        return await self._in_registry_thread(read)
 
     async def check(self, user: str, password: str) -> bool:
-        """Whether it is the user's password, still; it takes as long when there is no such user."""
+        """Return whether the password is valid and was not changed meanwhile. An unknown user takes as long."""
 
-        def look() -> tuple[Mechanism, Credential, bool]:
-            decoy = self._decoys_now().first(user)
-            kept = credentials(self._registry, user)
-            mechanism = min((one for _, one in kept), default=None)
-            return (*decoy, False) if mechanism is None else (mechanism, kept[user, mechanism], True)
+        def read() -> tuple[Mechanism, Credential, bool]:
+            decoy = self._get_decoys().first(user)
+            stored = credentials(self._registry, user)
+            mechanism = min((candidate for _, candidate in stored), default=None)
+            return (*decoy, False) if mechanism is None else (mechanism, stored[user, mechanism], True)
 
-        mechanism, tried, known = await self._look(look)
-        right = await self._in(self._hashing, lambda: matches(mechanism, tried, password))
-        return right and known and await self.credential(user, mechanism) == tried
+        mechanism, credential, known = await self._in_registry_thread(read)
+        is_match = await self._run_in(self._hashing, lambda: matches(mechanism, credential, password))
+        return is_match and known and await self.credential(user, mechanism) == credential
 
     async def all(self) -> dict[Key, Credential]:
-        """Raises OSError, TierdError."""
-        return await self._look(lambda: credentials(self._registry))
+        """Return all credentials. May raise OSError or TierdError."""
+        return await self._in_registry_thread(lambda: credentials(self._registry))
 
-    async def change(self, kept: Mapping[Key, Credential], dropped: Collection[Key]) -> None:
-        """All of it or nothing, durable when it returns. Raises DiskFull, OSError, TierdError."""
-        await self._ongoing.whole(self._change(kept, dropped))
+    async def change(self, upserts: Mapping[Key, Credential], deletes: Collection[Key]) -> None:
+        """Apply the changes atomically and durably. May raise DiskFull, OSError or TierdError."""
+        await self._ongoing.whole(self._change(upserts, deletes))
 
-    async def _change(self, kept: Mapping[Key, Credential], dropped: Collection[Key]) -> None:
+    async def _change(self, upserts: Mapping[Key, Credential], deletes: Collection[Key]) -> None:
         def work() -> None:
             self._decoys = None
-            change(self._registry, kept, dropped)
+            change(self._registry, upserts, deletes)
 
-        await self._look(work)
-        left = {user for user, _ in await self.all()}
-        self.removed({user for user, _ in dropped} - left)
+        await self._in_registry_thread(work)
+        remaining = {user for user, _ in await self.all()}
+        self.removed({user for user, _ in deletes} - remaining)
 
     async def close(self) -> None:
-        """Finish what is under way."""
+        """Wait for changes in progress, then stop the threads."""
         await self._ongoing.settle()
-        self._looking.shutdown(wait=False)
+        self._registry_thread.shutdown(wait=False)
         self._hashing.shutdown(wait=False, cancel_futures=True)
 
-    def _decoys_now(self) -> Decoys:
+    def _get_decoys(self) -> Decoys:
         if self._decoys is None:
-            secret = bytes.fromhex(self._registry.get(_DECOYS) or "") or self._secret
+            secret = bytes.fromhex(self._registry.get(_DECOY_SEED_KEY) or "") or self._secret
             self._decoys = Decoys(credentials(self._registry), secret)
         return self._decoys
 
-    async def _look(self, work: Callable[[], _T]) -> _T:
-        return await self._in(self._looking, work)
+    async def _in_registry_thread(self, work: Callable[[], _T]) -> _T:
+        return await self._run_in(self._registry_thread, work)
 
-    async def _in(self, threads: ThreadPoolExecutor, work: Callable[[], _T]) -> _T:
+    async def _run_in(self, threads: ThreadPoolExecutor, work: Callable[[], _T]) -> _T:
         return await asyncio.get_running_loop().run_in_executor(threads, work)
 
 
 def credentials(registry: Registry, user: str | None = None) -> dict[Key, Credential]:
-    """Of one user or of all."""
+    """Read the credentials of *user*, or of all users."""
     return {
         (name, Mechanism(mechanism)): Credential(salt, iterations, stored_key, server_key)
         for name, mechanism, salt, iterations, stored_key, server_key in registry.passwords(user)
     }
 
 
-def change(registry: Registry, kept: Mapping[Key, Credential], dropped: Collection[Key]) -> None:
-    """All of it or nothing."""
-    if registry.get(_DECOYS) is None:
-        registry.put(_DECOYS, os.urandom(32).hex())
+def change(registry: Registry, upserts: Mapping[Key, Credential], deletes: Collection[Key]) -> None:
+    """Apply the upserts and deletions in one transaction."""
+    if registry.get(_DECOY_SEED_KEY) is None:
+        registry.put(_DECOY_SEED_KEY, os.urandom(32).hex())
     registry.change_passwords(
         [
-            (user, int(mechanism), one.salt, one.iterations, one.stored_key, one.server_key)
-            for (user, mechanism), one in kept.items()
+            (user, int(mechanism), credential.salt, credential.iterations, credential.stored_key, credential.server_key)
+            for (user, mechanism), credential in upserts.items()
         ],
-        [(user, int(mechanism)) for user, mechanism in dropped],
+        [(user, int(mechanism)) for user, mechanism in deletes],
     )

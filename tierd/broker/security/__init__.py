@@ -1,1 +1,1 @@
-"""Who may do what and how much of it: access rules, quotas, and lines that say what was done."""
+"""Authorization: ACLs, the authorizer, the checks of each API, and auditing of administrative requests."""

@@ -1,4 +1,4 @@
-"""DescribeAcls, CreateAcls and DeleteAcls."""
+"""Handlers for DescribeAcls, CreateAcls and DeleteAcls."""
 
 import asyncio
 import logging
@@ -7,7 +7,7 @@ from itertools import groupby
 from typing import Any, TypeVar
 
 from tierd.base.errors import DiskFull
-from tierd.broker.dispatch import ControlHandler
+from tierd.broker.handler_types import ControlHandler
 from tierd.broker.operations import Operation
 from tierd.broker.security.acls import Acl, AclFilter, Kind, Pattern, Permission, problem
 from tierd.broker.security.authorizer import Authorizer, TooManyAcls
@@ -19,11 +19,11 @@ log = logging.getLogger(__name__)
 
 Fields = dict[str, object]
 _Enum = TypeVar("_Enum", Kind, Pattern, Permission, Operation)
-_OFF = "No Authorizer is configured on the broker"
+_NO_AUTHORIZER = "No Authorizer is configured on the broker"
 
 
 class AclApis:
-    """One method per API; without an authorizer each says that there is none, as in Kafka."""
+    """Without an authorizer, every request gets SECURITY_DISABLED, as in Kafka."""
 
     def __init__(self, authorizer: Authorizer | None) -> None:
         self._authorizer = authorizer
@@ -37,104 +37,107 @@ class AclApis:
 
     async def describe(self, header: RequestHeader, request: Any) -> Fields:
         if self._authorizer is None:
-            return {"error_code": ErrorCode.SECURITY_DISABLED, "error_message": _OFF}
-        wanted = _filter(request)
-        if wanted.unknown:
-            return {"error_code": ErrorCode.INVALID_REQUEST, "error_message": f"Unknown {wanted.unknown}."}
-        found = await asyncio.to_thread(self._authorizer.matching, wanted)
+            return {"error_code": ErrorCode.SECURITY_DISABLED, "error_message": _NO_AUTHORIZER}
+        acl_filter = _filter(request)
+        if acl_filter.unknown:
+            return {"error_code": ErrorCode.INVALID_REQUEST, "error_message": f"Unknown {acl_filter.unknown}."}
+        matches = await asyncio.to_thread(self._authorizer.matching, acl_filter)
         resources = [
             {
                 "resource_type": kind,
                 "resource_name": name,
                 "pattern_type": pattern,
-                "acls": [_right(acl) for acl in acls],
+                "acls": [_entry_fields(acl) for acl in acls],
             }
-            for (kind, pattern, name), acls in groupby(found, lambda acl: (acl.kind, acl.pattern, acl.name))
+            for (kind, pattern, name), acls in groupby(matches, lambda acl: (acl.kind, acl.pattern, acl.name))
         ]
         return {"error_code": ErrorCode.NONE, "resources": resources}
 
     async def create(self, header: RequestHeader, request: Any) -> Fields:
         if self._authorizer is None:
-            return {"results": [_result(ErrorCode.SECURITY_DISABLED, _OFF)] * len(request.creations)}
+            return {"results": [_result(ErrorCode.SECURITY_DISABLED, _NO_AUTHORIZER)] * len(request.creations)}
         acls = [_acl(row) for row in request.creations]
         problems = [problem(acl) for acl in acls]
-        good = [acl for acl, why in zip(acls, problems, strict=True) if why is None]
+        valid = [acl for acl, reason in zip(acls, problems, strict=True) if reason is None]
         code, message = ErrorCode.NONE, None
         try:
-            await self._authorizer.add(good)
+            await self._authorizer.add(valid)
         except TooManyAcls as error:
             code, message = ErrorCode.POLICY_VIOLATION, str(error)
         except (DiskFull, OSError) as error:
-            log.error("access rules not added", extra={"why": str(error)})
+            log.error("cannot create ACLs", extra={"why": str(error)})
             code, message = ErrorCode.KAFKA_STORAGE_ERROR, str(error)
         return {
             "results": [
-                _result(code, message) if why is None else _result(ErrorCode.INVALID_REQUEST, why) for why in problems
+                _result(code, message) if reason is None else _result(ErrorCode.INVALID_REQUEST, reason)
+                for reason in problems
             ]
         }
 
     async def delete(self, header: RequestHeader, request: Any) -> Fields:
         if self._authorizer is None:
-            return {"filter_results": [_result(ErrorCode.SECURITY_DISABLED, _OFF)] * len(request.filters)}
+            return {"filter_results": [_result(ErrorCode.SECURITY_DISABLED, _NO_AUTHORIZER)] * len(request.filters)}
         filters = [_filter(row) for row in request.filters]
         try:
-            found = iter(await self._authorizer.remove([one for one in filters if not one.unknown]))
+            deleted = iter(
+                await self._authorizer.remove([acl_filter for acl_filter in filters if not acl_filter.unknown])
+            )
         except (DiskFull, OSError) as error:
-            log.error("access rules not removed", extra={"why": str(error)})
+            log.error("cannot delete ACLs", extra={"why": str(error)})
             return {"filter_results": [_result(ErrorCode.KAFKA_STORAGE_ERROR, str(error))] * len(filters)}
         rows = [
-            _result(ErrorCode.INVALID_REQUEST, f"Unknown {one.unknown}.")
-            if one.unknown
-            else {**_result(ErrorCode.NONE, None), "matching_acls": _shown(next(found))}
-            for one in filters
+            _result(ErrorCode.INVALID_REQUEST, f"Unknown {acl_filter.unknown}.")
+            if acl_filter.unknown
+            else {**_result(ErrorCode.NONE, None), "matching_acls": _binding_rows(next(deleted))}
+            for acl_filter in filters
         ]
         return {"filter_results": rows}
 
 
-def _known(enum: type[_Enum], value: int) -> _Enum:
-    """Numbers that nobody has given out yet are unknown."""
+def _to_enum(enum: type[_Enum], value: int) -> _Enum:
+    """Convert a wire value to *enum*, mapping undefined values to UNKNOWN."""
     return enum(value) if value in enum._value2member_map_ else enum(0)
 
 
 def _acl(row: Any) -> Acl:
     return Acl(
-        _known(Kind, row.resource_type),
-        _known(Pattern, row.resource_pattern_type),
+        _to_enum(Kind, row.resource_type),
+        _to_enum(Pattern, row.resource_pattern_type),
         row.resource_name,
         row.principal,
         row.host,
-        _known(Operation, row.operation),
-        _known(Permission, row.permission_type),
+        _to_enum(Operation, row.operation),
+        _to_enum(Permission, row.permission_type),
     )
 
 
 def _filter(row: Any) -> AclFilter:
-    """Of a DescribeAcls request, or a row of DeleteAcls."""
+    """Build a filter from a DescribeAcls request or from one entry of DeleteAcls."""
     return AclFilter(
-        _known(Kind, row.resource_type_filter),
-        _known(Pattern, row.pattern_type_filter),
+        _to_enum(Kind, row.resource_type_filter),
+        _to_enum(Pattern, row.pattern_type_filter),
         row.resource_name_filter,
         row.principal_filter,
         row.host_filter,
-        _known(Operation, row.operation),
-        _known(Permission, row.permission_type),
+        _to_enum(Operation, row.operation),
+        _to_enum(Permission, row.permission_type),
     )
 
 
-def _shown(acls: Iterable[Acl]) -> list[Fields]:
+def _binding_rows(acls: Iterable[Acl]) -> list[Fields]:
     return [
         {
             "resource_type": acl.kind,
             "resource_name": acl.name,
             "pattern_type": acl.pattern,
-            **_right(acl),
+            **_entry_fields(acl),
         }
         for acl in acls
     ]
 
 
-def _right(acl: Acl) -> Fields:
-    """Whose, and to do what; where it holds is said beside it."""
+def _entry_fields(acl: Acl) -> Fields:
+    """Return the access control entry of a binding: its fields without the resource pattern."""
     return {
         "principal": acl.principal,
         "host": acl.host,

@@ -1,4 +1,4 @@
-"""Access rules as values: a pattern of resources, who, from where, may or may not do what; and filters over them."""
+"""ACL bindings and filters, with their validation and Kafka's enumerations for them."""
 
 from dataclasses import dataclass
 from enum import IntEnum
@@ -8,14 +8,14 @@ from tierd.broker.operations import Operation
 from tierd.remote.access import AclRow
 
 WILDCARD: Final = "*"
-"""Any resource (as a literal name), any host."""
+"""Matches any host, or any resource when used as a literal name."""
 EVERYBODY: Final = "User:*"
 CLUSTER_NAME: Final = "kafka-cluster"
-"""The only resource of its kind."""
+"""The name of the only CLUSTER resource."""
 
 
 class Kind(IntEnum):
-    """Kafka's ResourceType; the value is on the wire."""
+    """Kafka's resource types, with their wire values."""
 
     UNKNOWN = 0
     ANY = 1
@@ -28,7 +28,7 @@ class Kind(IntEnum):
 
 
 class Pattern(IntEnum):
-    """Kafka's PatternType. MATCH is for filters: whatever pattern a resource of that name falls under."""
+    """Kafka's pattern types. MATCH, for filters only, selects every pattern that applies to a resource name."""
 
     UNKNOWN = 0
     ANY = 1
@@ -38,8 +38,6 @@ class Pattern(IntEnum):
 
 
 class Permission(IntEnum):
-    """Kafka's AclPermissionType."""
-
     UNKNOWN = 0
     ANY = 1
     DENY = 2
@@ -48,7 +46,7 @@ class Permission(IntEnum):
 
 @dataclass(frozen=True, slots=True, order=True)
 class Acl:
-    """One rule. *principal* is text: what it names need not exist."""
+    """One ACL: a resource pattern and an access control entry. *principal* need not be an existing user."""
 
     kind: Kind
     pattern: Pattern
@@ -60,7 +58,7 @@ class Acl:
 
     @classmethod
     def of_row(cls, row: AclRow) -> "Acl":
-        """Raises ValueError for numbers that this tierd does not know."""
+        """Convert a registry row. Raise ValueError if it holds an unknown enum value."""
         kind, pattern, name, principal, host, operation, permission = row
         return cls(Kind(kind), Pattern(pattern), name, principal, host, Operation(operation), Permission(permission))
 
@@ -85,7 +83,7 @@ class Acl:
 
 @dataclass(frozen=True, slots=True)
 class AclFilter:
-    """Which rules a client means; None and ANY leave a field open."""
+    """Selects ACL bindings. A field that is None or ANY matches everything."""
 
     kind: Kind = Kind.ANY
     pattern: Pattern = Pattern.ANY
@@ -97,7 +95,7 @@ class AclFilter:
 
     @property
     def unknown(self) -> str | None:
-        """Which part asks for what nobody knows, as Kafka names it."""
+        """Kafka's name for the part of the filter that has an UNKNOWN value, if any."""
         if Kind.UNKNOWN is self.kind or Pattern.UNKNOWN is self.pattern:
             return "patternFilter"
         if Operation.UNKNOWN is self.operation or Permission.UNKNOWN is self.permission:
@@ -107,14 +105,14 @@ class AclFilter:
     def matches(self, acl: Acl) -> bool:
         return (
             self.kind in (Kind.ANY, acl.kind)
-            and self._names(acl)
+            and self._matches_resource(acl)
             and self.principal in (None, acl.principal)
             and self.host in (None, acl.host)
             and self.operation in (Operation.ANY, acl.operation)
             and self.permission in (Permission.ANY, acl.permission)
         )
 
-    def _names(self, acl: Acl) -> bool:
+    def _matches_resource(self, acl: Acl) -> bool:
         if self.pattern not in (Pattern.ANY, Pattern.MATCH, acl.pattern):
             return False
         if self.name is None or self.name == acl.name:
@@ -125,8 +123,8 @@ class AclFilter:
 
 
 def problem(acl: Acl) -> str | None:
-    """Why the rule cannot be made, in Kafka's words; None when it can."""
-    wrong = (
+    """Return Kafka's error message if the binding is invalid, otherwise None."""
+    checks = (
         (
             acl.kind is Kind.CLUSTER and acl.name != CLUSTER_NAME,
             f"The only valid name for the CLUSTER resource is {CLUSTER_NAME}",
@@ -142,4 +140,4 @@ def problem(acl: Acl) -> str | None:
             "from the principal name)",
         ),
     )
-    return next((why for is_so, why in wrong if is_so), None)
+    return next((message for failed, message in checks if failed), None)

@@ -1,4 +1,4 @@
-"""One client and one request: what its sender may do, as far as it has asked."""
+"""Authorization decisions for one client (cached) and for one request (with reporting of denials)."""
 
 from collections.abc import Callable, Iterable
 from typing import Final
@@ -10,86 +10,86 @@ from tierd.broker.security.audit import Denied
 from tierd.broker.security.matcher import Asked, Rules, Verdict
 from tierd.wire.header import RequestHeader
 
-_MOST_ANSWERS: Final = 10_000
-"""That are remembered of one client."""
-_LONGEST: Final = 249
-"""Of a name that is remembered: no topic has a longer one, but a client may ask for it."""
-_SUPER: Final = Verdict(True, None)
+_MAX_DECISIONS: Final = 10_000
+"""Maximum number of decisions cached per client."""
+_MAX_NAME_LENGTH: Final = 249
+"""Longer resource names are not cached. No topic has one, but a client can still send it."""
+_SUPER_USER: Final = Verdict(True, None)
 
 
 class Rights:
-    """What one client may do, as far as it has asked. Not kept by others: the rules may change."""
+    """A cache of one client's decisions. Do not keep it beyond a request: it is replaced when ACLs change."""
 
-    def __init__(self, rules: Rules, session: Session, *, everything: bool) -> None:
+    def __init__(self, rules: Rules, session: Session, *, is_super_user: bool) -> None:
         self._rules = rules
         self._principal = str(session.principal)
         self._host = session.host
-        self._everything = everything
-        self._known: dict[tuple[Operation, Kind, str], Verdict] = {}
+        self._is_super_user = is_super_user
+        self._decisions: dict[tuple[Operation, Kind, str], Verdict] = {}
         self.write: dict[str, bool] = {}
-        """By topic; what is not in it `may_write` finds out."""
+        """Cached WRITE decisions by topic, filled by `may_write`. `read` is the same for `may_read`."""
         self.read: dict[str, bool] = {}
 
     def verdict(self, operation: Operation, kind: Kind, name: str) -> Verdict:
-        if self._everything:
-            return _SUPER
-        asked = operation, kind, name
-        found = self._known.get(asked)
-        if found is None:
-            if len(self._known) >= _MOST_ANSWERS:
-                self._known.clear()
-            found = self._rules.decide(Asked(self._principal, self._host, operation, kind, name))
-            if len(name) <= _LONGEST:
-                self._known[asked] = found
-        return found
+        if self._is_super_user:
+            return _SUPER_USER
+        key = operation, kind, name
+        decision = self._decisions.get(key)
+        if decision is None:
+            if len(self._decisions) >= _MAX_DECISIONS:
+                self._decisions.clear()
+            decision = self._rules.decide(Asked(self._principal, self._host, operation, kind, name))
+            if len(name) <= _MAX_NAME_LENGTH:
+                self._decisions[key] = decision
+        return decision
 
     def may(self, operation: Operation, kind: Kind, name: str) -> bool:
         return self.verdict(operation, kind, name).allowed
 
     def may_write(self, topic: str) -> bool:
-        found = self.write.get(topic)
-        return self._learn(self.write, Operation.WRITE, topic) if found is None else found
+        allowed = self.write.get(topic)
+        return self._cache_topic(self.write, Operation.WRITE, topic) if allowed is None else allowed
 
     def may_read(self, topic: str) -> bool:
-        found = self.read.get(topic)
-        return self._learn(self.read, Operation.READ, topic) if found is None else found
+        allowed = self.read.get(topic)
+        return self._cache_topic(self.read, Operation.READ, topic) if allowed is None else allowed
 
     def may_any(self, operation: Operation, kind: Kind) -> bool:
-        """With some resource of the kind."""
-        return self._everything or self._rules.decide_any(self._principal, self._host, operation, kind)
+        """Return whether *operation* is allowed on at least one resource of this type."""
+        return self._is_super_user or self._rules.decide_any(self._principal, self._host, operation, kind)
 
     def bits(self, operations: Iterable[Operation], kind: Kind, name: str = CLUSTER_NAME) -> int:
-        """Those of *operations* that are allowed, as answers say it."""
+        """Return the allowed *operations* as the authorized-operations bit field of a response."""
         return bits(*(operation for operation in operations if self.may(operation, kind, name)))
 
-    def _learn(self, known: dict[str, bool], operation: Operation, topic: str) -> bool:
-        if len(known) >= _MOST_ANSWERS:
-            known.clear()
+    def _cache_topic(self, cache: dict[str, bool], operation: Operation, topic: str) -> bool:
+        if len(cache) >= _MAX_DECISIONS:
+            cache.clear()
         allowed = self.may(operation, Kind.TOPIC, topic)
-        if len(topic) <= _LONGEST:
-            known[topic] = allowed
+        if len(topic) <= _MAX_NAME_LENGTH:
+            cache[topic] = allowed
         return allowed
 
 
 class Asking:
-    """One request and what its sender may do."""
+    """Authorizes the operations of one request and reports those that are denied."""
 
-    __slots__ = ("_tell", "header", "rights")
+    __slots__ = ("_on_denied", "header", "rights")
 
-    def __init__(self, header: RequestHeader, rights: Rights, tell: Callable[[Denied], None]) -> None:
+    def __init__(self, header: RequestHeader, rights: Rights, on_denied: Callable[[Denied], None]) -> None:
         self.header = header
         self.rights = rights
-        self._tell = tell
+        self._on_denied = on_denied
 
     def may(self, operation: Operation, kind: Kind, name: str, *, quiet: bool = False) -> bool:
-        """*quiet*: nobody asked for this by name, or something else may allow it."""
+        """With *quiet*, do not report a denial: the client did not name the resource, or another ACL may suffice."""
         verdict = self.rights.verdict(operation, kind, name)
         if not verdict.allowed and not quiet:
-            self._tell(Denied(self.header, operation, kind, name, verdict.by))
+            self._on_denied(Denied(self.header, operation, kind, name, verdict.by))
         return verdict.allowed
 
     def writes(self, topic: str) -> bool:
-        """The hot path's question: one look-up."""
+        """Authorize a write to *topic*. On the hot path, where it is allowed, this is a single cache lookup."""
         return self.rights.may_write(topic) or self.topic(Operation.WRITE, topic)
 
     def reads(self, topic: str) -> bool:

@@ -1,6 +1,6 @@
-"""Audit lines: who did what, with what outcome; a line of JSON each, in a file, among the daemon's log lines, or both.
+"""The audit log: one JSON line per event, written to a file, to the daemon's log, or to both.
 
-Never a secret: of settings and users only names are told. Loop thread only.
+Lines never contain secrets: only the names of settings and users are recorded. Event loop thread only.
 """
 
 import json
@@ -27,12 +27,12 @@ log = logging.getLogger(__name__)
 
 _MODE: Final = 0o640
 OK: Final = "OK"
-_LINES, _BUDGET_MS = 600, 60_000
-"""In a minute, of refusals of all kinds: whoever asks for a million things fills no disk."""
-_REFUSED_CHARS: Final = 1000
-"""Of what was asked for in vain: a name may be long."""
+_MAX_LINES, _WINDOW_MS = 600, 60_000
+"""At most 600 lines per minute record failures, so that a client cannot fill the disk with rejected requests."""
+_MAX_FIELD_CHARS: Final = 1000
+"""Fields of failed requests are truncated to this length."""
 
-_LAST_ACTS_S: Final = 5.0
+_CLOSE_TIMEOUT_S: Final = 5.0
 
 _T = TypeVar("_T")
 
@@ -49,113 +49,113 @@ class Denied:
 
 
 class AuditFile:
-    """A file that others may rename or remove: then the next line begins it anew."""
+    """Appends audit lines to a file. If log rotation renames or removes it, the next write re-creates it."""
 
     def __init__(self, path: Path) -> None:
-        """Raises OSError when it cannot be written to."""
+        """Raise OSError if the file cannot be opened for writing."""
         self._path = path
         self._file = self._open()
         self._failures = Doubling()
 
     def write(self, line: str) -> None:
         try:
-            if self._moved():
+            if self._is_rotated():
                 self.close()
                 self._file = self._open()
             self._file.write(line + "\n")
             self._file.flush()
-        except (OSError, ValueError) as error:  # ValueError: closed, and could not be opened again
+        except (OSError, ValueError) as error:  # ValueError: the file is closed after a failed reopen
             if (times := self._failures.failed(self._path)) is not None:
-                log.error("audit line lost", extra={"file": str(self._path), "why": str(error), "times": times})
+                log.error("cannot write audit line", extra={"file": str(self._path), "why": str(error), "times": times})
 
     def close(self) -> None:
-        with suppress(OSError):  # what did not fit the disk was reported as lost
+        with suppress(OSError):  # failed writes have already been logged
             self._file.close()
 
     def _open(self) -> TextIO:
         descriptor = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, _MODE)
         return os.fdopen(descriptor, "a", encoding="utf-8")
 
-    def _moved(self) -> bool:
+    def _is_rotated(self) -> bool:
         if self._file.closed:
             return True
-        ours = os.fstat(self._file.fileno())
+        opened = os.fstat(self._file.fileno())
         try:
-            there = self._path.stat()
+            current = self._path.stat()
         except FileNotFoundError:
             return True
-        return (ours.st_dev, ours.st_ino) != (there.st_dev, there.st_ino)
+        return (opened.st_dev, opened.st_ino) != (current.st_dev, current.st_ino)
 
 
 class AuditLog:
-    """The same lines among the daemon's own."""
+    """Writes audit lines to the daemon's log."""
 
     def write(self, line: str) -> None:
         log.info("audit", extra={"line": line})
 
 
 class Budget:
-    """How many lines may be caused by those who are refused; what is more is counted."""
+    """Limits the log lines that rejected clients can cause per minute, and counts the suppressed ones."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._begun_ms: int | None = None
+        self._window_start_ms: int | None = None
         self._spent = 0
         self._left_out = 0
 
     def spend(self) -> bool:
         now_ms = self._clock.monotonic_ms()
-        if self._begun_ms is None or now_ms - self._begun_ms >= _BUDGET_MS:
-            self._begun_ms, self._spent = now_ms, 0
+        if self._window_start_ms is None or now_ms - self._window_start_ms >= _WINDOW_MS:
+            self._window_start_ms, self._spent = now_ms, 0
         self._spent += 1
-        self._left_out += self._spent > _LINES
-        return self._spent <= _LINES
+        self._left_out += self._spent > _MAX_LINES
+        return self._spent <= _MAX_LINES
 
     def left_out(self) -> int:
-        """Since the last time."""
-        found, self._left_out = self._left_out, 0
-        return found
+        """Return the number of lines suppressed since the last call."""
+        count, self._left_out = self._left_out, 0
+        return count
 
 
 class Audit:
-    """Puts lines together."""
+    """Formats audit events and writes them to every sink."""
 
     def __init__(self, sinks: "list[AuditFile | AuditLog]", clock: Clock) -> None:
         self._sinks = sinks
         self._clock = clock
-        self._refused = Doubling()
+        self._denials = Doubling()
         self._budget = Budget(clock)
         self._ongoing = Ongoing()
 
     async def whole(self, work: Coroutine[Any, Any, _T]) -> _T:
-        """Run an act that tells of itself, and wait: who leaves in the wait is told of all the same."""
+        """Run an audited request to completion, so that it is recorded even if the client disconnects."""
         return await self._ongoing.whole(work)
 
-    def act(self, header: RequestHeader, act: str, what: Mapping[str, object], code: int, message: object) -> None:
-        """Something that was done or tried."""
+    def act(self, header: RequestHeader, act: str, details: Mapping[str, object], code: int, message: object) -> None:
+        """Record an administrative request and its outcome."""
         if code and not self._budget.spend():
             return
-        facts = {"event": act, **_who(header.session), "client_id": header.client_id, **what}
+        fields = {"event": act, **_session_fields(header.session), "client_id": header.client_id, **details}
         if not code:
-            self._write({**facts, "outcome": OK})
+            self._write({**fields, "outcome": OK})
             return
-        why = {"why": str(message)} if message else {}
-        self._write({**_brief(facts), "outcome": ErrorCode(code).name, **_brief(why)})
+        reason = {"why": str(message)} if message else {}
+        self._write({**_truncate(fields), "outcome": ErrorCode(code).name, **_truncate(reason)})
 
-    def by_hand(self, act: str, what: Mapping[str, object]) -> None:
-        """Something that was done at the control socket: by whoever may write to the state directory."""
-        self._write({"event": act, "principal": None, "address": "control socket", **what, "outcome": OK})
+    def by_hand(self, act: str, details: Mapping[str, object]) -> None:
+        """Record an action taken on the control socket, which is open to any user who can write the state directory."""
+        self._write({"event": act, "principal": None, "address": "control socket", **details, "outcome": OK})
 
     def denied(self, denied: Denied) -> None:
-        """A client asked for what it may not do. Who goes on asking is told of at each doubling of its times."""
+        """Record a denied operation. Repeats are recorded each time their count doubles."""
         session = denied.header.session
         key = session.principal, session.host, denied.operation, denied.kind, denied.name
-        times = self._refused.failed(key)
+        times = self._denials.failed(key)
         if times is None or not self._budget.spend():
             return
-        facts = {
+        fields = {
             "event": "denied",
-            **_who(session),
+            **_session_fields(session),
             "client_id": denied.header.client_id,
             "api": ApiKey(denied.header.api_key).name,
             "operation": denied.operation.name,
@@ -163,38 +163,44 @@ class Audit:
             "rule": None if denied.by is None else str(denied.by),
             "times": times,
         }
-        self._write({**_brief(facts), "outcome": "DENIED"})
+        self._write({**_truncate(fields), "outcome": "DENIED"})
 
-    def authentication_failed(self, session: Session, user: str | None, why: str, times: int) -> None:
-        """*user*: who it said it was."""
+    def authentication_failed(self, session: Session, user: str | None, reason: str, times: int) -> None:
+        """Record a failed authentication. *user* is the name that the client claimed."""
         if not self._budget.spend():
             return
-        facts = {"event": "authentication", **_who(session), "principal": None, "user": user, "times": times}
-        self._write({**_brief(facts), "outcome": ErrorCode.SASL_AUTHENTICATION_FAILED.name, "why": why})
+        fields = {
+            "event": "authentication",
+            **_session_fields(session),
+            "principal": None,
+            "user": user,
+            "times": times,
+        }
+        self._write({**_truncate(fields), "outcome": ErrorCode.SASL_AUTHENTICATION_FAILED.name, "why": reason})
 
     async def close(self) -> None:
-        """Once acts that go on have ended, or have had their time."""
-        await self._ongoing.settle(_LAST_ACTS_S)
+        """Wait briefly for audited requests in progress, then close the files."""
+        await self._ongoing.settle(_CLOSE_TIMEOUT_S)
         for sink in self._sinks:
             if isinstance(sink, AuditFile):
                 sink.close()
 
-    def _write(self, facts: Mapping[str, object]) -> None:
+    def _write(self, fields: Mapping[str, object]) -> None:
         if left_out := self._budget.left_out():
-            facts = {**facts, "left_out": left_out}
+            fields = {**fields, "left_out": left_out}
         now = datetime.fromtimestamp(self._clock.now_ms() / 1000, UTC).isoformat(timespec="milliseconds")
-        line = json.dumps({"time": now.replace("+00:00", "Z"), **facts})
+        line = json.dumps({"time": now.replace("+00:00", "Z"), **fields})
         for sink in self._sinks:
             sink.write(line)
 
 
-def _who(session: Session) -> dict[str, object]:
+def _session_fields(session: Session) -> dict[str, object]:
     return {"principal": str(session.principal), "address": session.host, "listener": session.listener}
 
 
-def _brief(facts: Mapping[str, object]) -> dict[str, object]:
-    """What a client has said in vain, cut short where it is long."""
+def _truncate(fields: Mapping[str, object]) -> dict[str, object]:
+    """Truncate long values, which a rejected client controls."""
     return {
-        name: value if len(text := json.dumps(value)) <= _REFUSED_CHARS else text[:_REFUSED_CHARS] + "..."
-        for name, value in facts.items()
+        name: value if len(text := json.dumps(value)) <= _MAX_FIELD_CHARS else text[:_MAX_FIELD_CHARS] + "..."
+        for name, value in fields.items()
     }

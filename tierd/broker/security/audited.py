@@ -1,4 +1,4 @@
-"""Which APIs are administrative acts, and what an audit line says of each, read from request and answer."""
+"""Auditing of administrative APIs: which ones are audited, and how events are derived from request and response."""
 
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
@@ -11,143 +11,144 @@ from tierd.broker.security.guarding import Answer, Handler
 from tierd.wire.api import ApiKey
 from tierd.wire.header import RequestHeader
 
-Said = tuple[Mapping[str, object], int, object]
-"""Of what, with which code, and why."""
-Reading = Callable[[Any, Answer], Iterator[Said]]
+_Event = tuple[Mapping[str, object], int, object]
+"""One audit event: the fields that identify the resource, the error code and the error message."""
+_Extractor = Callable[[Any, Answer], Iterator[_Event]]
 
 
 def audited(table: Mapping[ApiKey, Handler], audit: Audit, partitions: Partitions) -> dict[ApiKey, Handler]:
-    """The table with a watcher behind each handler that changes something."""
-    watched = {key: _watched(table[key], audit, *ACTS[key]) for key in table if key in ACTS}
-    return {**table, **watched, ApiKey.METADATA: _making(table[ApiKey.METADATA], audit, partitions)}
+    """Return the handler table with auditing added to every administrative API."""
+    watched = {key: _with_audit(table[key], audit, *_AUDITED_APIS[key]) for key in table if key in _AUDITED_APIS}
+    return {**table, **watched, ApiKey.METADATA: _with_auto_create_audit(table[ApiKey.METADATA], audit, partitions)}
 
 
-def _watched(handler: Handler, audit: Audit, act: str, read: Reading) -> Handler:
-    async def watch(header: RequestHeader, request: Any) -> Any:
-        answer = await handler(header, request)
+def _with_audit(handler: Handler, audit: Audit, act: str, read: _Extractor) -> Handler:
+    async def handle(header: RequestHeader, request: Any) -> Any:
+        response = await handler(header, request)
         if not getattr(request, "validate_only", False):
-            for what, code, why in read(request, answer):
-                audit.act(header, act, what, code, why)
-        return answer
+            for details, code, message in read(request, response):
+                audit.act(header, act, details, code, message)
+        return response
 
-    return lambda header, request: audit.whole(watch(header, request))
+    return lambda header, request: audit.whole(handle(header, request))
 
 
-def _making(handler: Handler, audit: Audit, partitions: Partitions) -> Handler:
-    """Metadata, which makes topics on their first mention."""
+def _with_auto_create_audit(handler: Handler, audit: Audit, partitions: Partitions) -> Handler:
+    """Audit the topics that a Metadata request creates automatically."""
 
-    async def made(header: RequestHeader, request: Any, absent: set[str]) -> Any:
-        answer = await handler(header, request)
-        for row in answer["topics"]:
+    async def audit_creation(header: RequestHeader, request: Any, absent: set[str]) -> Any:
+        response = await handler(header, request)
+        for row in response["topics"]:
             if row["name"] in absent and not row["error_code"]:
                 audit.act(header, "create topic", {"topic": row["name"], "on_first_mention": True}, 0, None)
-        return answer
+        return response
 
-    async def watch(header: RequestHeader, request: Any) -> Any:
+    async def handle(header: RequestHeader, request: Any) -> Any:
         absent = {row.name for row in request.topics or () if row.name and partitions.topic(row.name) is None}
-        return await (audit.whole(made(header, request, absent)) if absent else handler(header, request))
+        return await (audit.whole(audit_creation(header, request, absent)) if absent else handler(header, request))
 
-    return watch
+    return handle
 
 
-def _rows(rows: str, label: str, name: str = "name") -> Reading:
-    """Each row of the answer is of one thing."""
+def _rows(rows: str, label: str, name: str = "name") -> _Extractor:
+    """Return an extractor that yields one event per row of the response field *rows*."""
 
-    def read(request: Any, answer: Answer) -> Iterator[Said]:
-        for row in answer[rows]:
+    def read(request: Any, response: Answer) -> Iterator[_Event]:
+        for row in response[rows]:
             yield {label: row[name]}, row["error_code"], row.get("error_message")
 
     return read
 
 
-def _configs(request: Any, answer: Answer) -> Iterator[Said]:
-    names = {(row.resource_type, row.resource_name): [one.name for one in row.configs] for row in request.resources}
-    for row in answer["responses"]:
-        place = row["resource_type"], row["resource_name"]
-        what = {"resource": f"{_TYPES.get(place[0], place[0])}:{place[1]}", "settings": names.get(place, [])}
-        yield what, row["error_code"], row["error_message"]
+def _configs(request: Any, response: Answer) -> Iterator[_Event]:
+    names = {
+        (row.resource_type, row.resource_name): [config.name for config in row.configs] for row in request.resources
+    }
+    for row in response["responses"]:
+        resource = row["resource_type"], row["resource_name"]
+        details = {
+            "resource": f"{_CONFIG_RESOURCE_TYPES.get(resource[0], resource[0])}:{resource[1]}",
+            "settings": names.get(resource, []),
+        }
+        yield details, row["error_code"], row["error_message"]
 
 
-_TYPES: Final = {2: "TOPIC", 4: "BROKER", 8: "BROKER_LOGGER", 16: "CLIENT_METRICS", 32: "GROUP"}
+_CONFIG_RESOURCE_TYPES: Final = {2: "TOPIC", 4: "BROKER", 8: "BROKER_LOGGER", 16: "CLIENT_METRICS", 32: "GROUP"}
 
 
-def _partitions(topics: str, name: str) -> Reading:
-    """Partitions below their topics."""
+def _partitions(topics: str, name: str) -> _Extractor:
+    """Return an extractor that yields one event per partition of each topic in the response field *topics*."""
 
-    def read(request: Any, answer: Answer) -> Iterator[Said]:
-        for topic in answer.get(topics, ()):
+    def read(request: Any, response: Answer) -> Iterator[_Event]:
+        for topic in response.get(topics, ()):
             for part in topic["partitions"]:
-                what = {"partition": f"{topic[name]}-{part['partition_index']}"}
-                yield what, part["error_code"] or answer.get("error_code", 0), part.get("error_message")
+                details = {"partition": f"{topic[name]}-{part['partition_index']}"}
+                yield details, part["error_code"] or response.get("error_code", 0), part.get("error_message")
 
     return read
 
 
-def _offsets(request: Any, answer: Answer) -> Iterator[Said]:
-    if answer["error_code"]:
-        yield {"group": request.group_id}, answer["error_code"], None
+def _offsets(request: Any, response: Answer) -> Iterator[_Event]:
+    if response["error_code"]:
+        yield {"group": request.group_id}, response["error_code"], None
         return
-    for what, code, why in _partitions("topics", "name")(request, answer):
-        yield {"group": request.group_id, **what}, code, why
+    for details, code, message in _partitions("topics", "name")(request, response):
+        yield {"group": request.group_id, **details}, code, message
 
 
-def _created_acls(request: Any, answer: Answer) -> Iterator[Said]:
-    for asked, row in zip(request.creations, answer["results"], strict=True):
-        place = asked.resource_type, asked.resource_pattern_type, asked.resource_name
-        rule = _rule(*place, asked.principal, asked.host, asked.operation, asked.permission_type)
+def _created_acls(request: Any, response: Answer) -> Iterator[_Event]:
+    for creation, row in zip(request.creations, response["results"], strict=True):
+        resource = creation.resource_type, creation.resource_pattern_type, creation.resource_name
+        rule = _format_acl(*resource, creation.principal, creation.host, creation.operation, creation.permission_type)
         yield {"rule": rule}, row["error_code"], row["error_message"]
 
 
-def _deleted_acls(request: Any, answer: Answer) -> Iterator[Said]:
-    for row in answer["filter_results"]:
+def _deleted_acls(request: Any, response: Answer) -> Iterator[_Event]:
+    for row in response["filter_results"]:
         if row["error_code"]:
             yield {"rule": None}, row["error_code"], row["error_message"]
-        for one in row.get("matching_acls", ()):
-            place = one["resource_type"], one["pattern_type"], one["resource_name"]
-            rule = _rule(*place, one["principal"], one["host"], one["operation"], one["permission_type"])
+        for acl in row.get("matching_acls", ()):
+            resource = acl["resource_type"], acl["pattern_type"], acl["resource_name"]
+            rule = _format_acl(*resource, acl["principal"], acl["host"], acl["operation"], acl["permission_type"])
             yield {"rule": rule}, 0, None
 
 
-_FACTS: Final = ("kind", "pattern", "name", "principal", "host", "operation", "permission")
+_ACL_FIELDS: Final = ("kind", "pattern", "name", "principal", "host", "operation", "permission")
 
 
-def _rule(*facts: Any) -> str:
-    """_FACTS as `Acl` shows itself, with numbers where they name nothing."""
-    kind, pattern, name, principal, host, operation, permission = facts
+def _format_acl(*values: Any) -> str:
+    """Format a binding as `AclBinding` does, or as raw values if one of them is not a valid enum value."""
+    kind, pattern, name, principal, host, operation, permission = values
     try:
-        place = Kind(kind), Pattern(pattern), name
-        return str(Acl(*place, principal, host, Operation(operation), Permission(permission)))
+        resource = Kind(kind), Pattern(pattern), name
+        return str(Acl(*resource, principal, host, Operation(operation), Permission(permission)))
     except ValueError:
-        return str(dict(zip(_FACTS, facts, strict=True)))
+        return str(dict(zip(_ACL_FIELDS, values, strict=True)))
 
 
-def _quotas(request: Any, answer: Answer) -> Iterator[Said]:
-    for asked, row in zip(request.entries, answer["entries"], strict=True):
-        entity = {one.entity_type: one.entity_name for one in asked.entity}
-        limits = {op.key: None if op.remove else op.value for op in asked.ops}
+def _quotas(request: Any, response: Answer) -> Iterator[_Event]:
+    for entry, row in zip(request.entries, response["entries"], strict=True):
+        entity = {component.entity_type: component.entity_name for component in entry.entity}
+        limits = {op.key: None if op.remove else op.value for op in entry.ops}
         yield {"entity": entity, "limits": limits}, row["error_code"], row["error_message"]
 
 
-def _moves(request: Any, answer: Answer) -> Iterator[Said]:
-    targets = {(t.name, n): wish.path for wish in request.dirs for t in wish.topics for n in t.partitions}
-    for topic in answer["results"]:
+def _moves(request: Any, response: Answer) -> Iterator[_Event]:
+    targets = {(t.name, n): log_dir.path for log_dir in request.dirs for t in log_dir.topics for n in t.partitions}
+    for topic in response["results"]:
         for part in topic["partitions"]:
-            place = topic["topic_name"], part["partition_index"]
-            what = {"partition": f"{place[0]}-{place[1]}", "directory": targets.get(place)}
-            yield what, part["error_code"], None
+            tp = topic["topic_name"], part["partition_index"]
+            details = {"partition": f"{tp[0]}-{tp[1]}", "directory": targets.get(tp)}
+            yield details, part["error_code"], None
 
 
-def _markers(request: Any, answer: Answer) -> Iterator[Said]:
-    for marker in answer["markers"]:
-        for what, code, why in _partitions("topics", "name")(request, marker):
-            yield {"producer_id": marker["producer_id"], **what}, code, why
+def _markers(request: Any, response: Answer) -> Iterator[_Event]:
+    for marker in response["markers"]:
+        for details, code, message in _partitions("topics", "name")(request, marker):
+            yield {"producer_id": marker["producer_id"], **details}, code, message
 
 
-def _reassignments(request: Any, answer: Answer) -> Iterator[Said]:
-    yield from _partitions("responses", "name")(request, answer)
-
-
-ACTS: Final[Mapping[ApiKey, tuple[str, Reading]]] = {
+_AUDITED_APIS: Final[Mapping[ApiKey, tuple[str, _Extractor]]] = {
     ApiKey.CREATE_TOPICS: ("create topic", _rows("topics", "topic")),
     ApiKey.DELETE_TOPICS: ("delete topic", _rows("responses", "topic")),
     ApiKey.CREATE_PARTITIONS: ("add partitions", _rows("results", "topic")),
@@ -161,6 +162,6 @@ ACTS: Final[Mapping[ApiKey, tuple[str, Reading]]] = {
     ApiKey.ALTER_CLIENT_QUOTAS: ("alter quota", _quotas),
     ApiKey.ALTER_USER_SCRAM_CREDENTIALS: ("alter user", _rows("results", "user", "user")),
     ApiKey.ALTER_REPLICA_LOG_DIRS: ("move partition", _moves),
-    ApiKey.ALTER_PARTITION_REASSIGNMENTS: ("reassign partition", _reassignments),
+    ApiKey.ALTER_PARTITION_REASSIGNMENTS: ("reassign partition", _partitions("responses", "name")),
     ApiKey.WRITE_TXN_MARKERS: ("end transaction", _markers),
 }

@@ -1,7 +1,4 @@
-"""Who may do what: the rules in force, kept in the registry, and what they say to each client, remembered.
-
-Loop thread only, but for the registry's writes, which threads do.
-"""
+"""The ACL authorizer: stores ACLs in the registry and caches each client's permissions."""
 
 import asyncio
 from collections.abc import Callable, Collection, Sequence
@@ -18,16 +15,16 @@ from tierd.broker.security.matcher import Rules
 from tierd.wire.header import RequestHeader
 
 MOST_ACLS: Final = 100_000
-_MOST_CLIENTS: Final = 10_000
-"""Of whom is remembered what they may do."""
+_MAX_CLIENTS: Final = 10_000
+"""Maximum number of sessions whose permissions are cached."""
 
 
 class TooManyAcls(TierdError):
-    """There is no room for more rules."""
+    """Creating the ACLs would exceed `MAX_ACLS`."""
 
 
 class Authorizer:
-    """The rules in force. What is changed is durable before it counts, and counts before the change returns."""
+    """A change is durable before it takes effect, and in effect before the call returns. Event loop thread only."""
 
     def __init__(
         self,
@@ -37,82 +34,82 @@ class Authorizer:
         allow_without: bool,
         tell: Callable[[Denied], None] = lambda denied: None,
     ) -> None:
-        """*allow_without*: where there is no rule about a resource everybody may use it. *tell*: of what was denied."""
+        """*allow_without* is allow.everyone.if.no.acl.found. *tell* is called for every reported denial."""
         self._registry = registry
         self._super_users = frozenset(super_users)
         self._allow_without = allow_without
-        self._tell = tell
+        self._on_denied = tell
         self._changing = asyncio.Lock()
         self._ongoing = Ongoing()
         self.acls: frozenset[Acl] = frozenset(map(Acl.of_row, registry.acls()))
-        self._rights: dict[Session, Rights] = {}
-        self._seen: dict[int, tuple[Session, Rights]] = {}
-        """By the session's object, which is quicker to find than its value, and is kept here so that no other gets its
-        place in memory."""
-        self._rules = self._indexed(self.acls)
+        self._by_session: dict[Session, Rights] = {}
+        self._by_session_id: dict[int, tuple[Session, Rights]] = {}
+        """Keyed by `id(session)`, which is faster than hashing it. Holding the session prevents reuse of its id."""
+        self._rules = self._build_index(self.acls)
 
     def rights(self, session: Session) -> Rights:
-        """What the client of this session may do, now."""
-        known = self._seen.get(id(session))
-        return self._learn(session) if known is None else known[1]
+        """Return the session's permissions under the current ACLs."""
+        known = self._by_session_id.get(id(session))
+        return self._cache_permissions(session) if known is None else known[1]
 
-    def _learn(self, session: Session) -> Rights:
-        """What equal sessions may do is found out once."""
-        if len(self._seen) >= _MOST_CLIENTS:
-            self._forget()
-        found = self._rights.get(session)
-        if found is None:
-            everything = session.principal in self._super_users
-            found = self._rights[session] = Rights(self._rules, session, everything=everything)
-        self._seen[id(session)] = session, found
-        return found
+    def _cache_permissions(self, session: Session) -> Rights:
+        """Cache the session's permissions. Equal sessions share one entry."""
+        if len(self._by_session_id) >= _MAX_CLIENTS:
+            self._clear_cache()
+        permissions = self._by_session.get(session)
+        if permissions is None:
+            is_super_user = session.principal in self._super_users
+            permissions = self._by_session[session] = Rights(self._rules, session, is_super_user=is_super_user)
+        self._by_session_id[id(session)] = session, permissions
+        return permissions
 
-    def _forget(self) -> None:
-        self._seen.clear()
-        self._rights.clear()
+    def _clear_cache(self) -> None:
+        self._by_session_id.clear()
+        self._by_session.clear()
 
     def asking(self, header: RequestHeader) -> Asking:
-        """What the sender of this request may do."""
-        return Asking(header, self.rights(header.session), self._tell)
+        return Asking(header, self.rights(header.session), self._on_denied)
 
-    def matching(self, wanted: AclFilter) -> list[Acl]:
-        """Any thread."""
-        return sorted(acl for acl in self.acls if wanted.matches(acl))
+    def matching(self, acl_filter: AclFilter) -> list[Acl]:
+        """Return the ACLs that match the filter, sorted. Thread-safe."""
+        return sorted(acl for acl in self.acls if acl_filter.matches(acl))
 
     async def add(self, acls: Collection[Acl]) -> None:
-        """Raises TooManyAcls, DiskFull, OSError."""
+        """Create ACLs. May raise TooManyAcls, DiskFull or OSError."""
         await self._ongoing.whole(self._add(acls))
 
     async def _add(self, acls: Collection[Acl]) -> None:
         async with self._changing:
             new = frozenset(acls) - self.acls
             if len(self.acls) + len(new) > MOST_ACLS:
-                raise TooManyAcls(f"there may be {MOST_ACLS} access rules at most")
+                raise TooManyAcls(
+                    f"the broker is limited to {MOST_ACLS} ACLs; delete unused ones or use prefixed patterns"
+                )
             await self._change(new, frozenset())
 
     async def remove(self, filters: Sequence[AclFilter]) -> list[list[Acl]]:
-        """What each filter has removed. Raises DiskFull, OSError."""
+        """Delete the matching ACLs and return them per filter. May raise DiskFull or OSError."""
         return await self._ongoing.whole(self._remove(filters))
 
     async def _remove(self, filters: Sequence[AclFilter]) -> list[list[Acl]]:
         async with self._changing:
-            found = [await asyncio.to_thread(self.matching, wanted) for wanted in filters]
-            await self._change(frozenset(), frozenset(acl for acls in found for acl in acls))
-            return found
+            matches = [await asyncio.to_thread(self.matching, acl_filter) for acl_filter in filters]
+            await self._change(frozenset(), frozenset(acl for acls in matches for acl in acls))
+            return matches
 
     async def close(self) -> None:
-        """Finish what is under way."""
+        """Wait for changes in progress."""
         await self._ongoing.settle()
 
-    async def _change(self, new: frozenset[Acl], gone: frozenset[Acl]) -> None:
-        if not new and not gone:
+    async def _change(self, new: frozenset[Acl], removed: frozenset[Acl]) -> None:
+        if not new and not removed:
             return
-        rows = [acl.row for acl in new], [acl.row for acl in gone]
+        rows = [acl.row for acl in new], [acl.row for acl in removed]
         await asyncio.to_thread(self._registry.change_acls, *rows)
-        acls = (self.acls | new) - gone
-        self._rules = await asyncio.to_thread(self._indexed, acls)
+        acls = (self.acls | new) - removed
+        self._rules = await asyncio.to_thread(self._build_index, acls)
         self.acls = acls
-        self._forget()
+        self._clear_cache()
 
-    def _indexed(self, acls: Collection[Acl]) -> Rules:
+    def _build_index(self, acls: Collection[Acl]) -> Rules:
         return Rules(acls, allow_without=self._allow_without)

@@ -1,4 +1,4 @@
-"""Access rules and quotas go to the bucket when they have changed, for a host that goes on without its disks."""
+"""Periodic backup of ACLs and quotas to the bucket, so that they survive the loss of the local disks."""
 
 import asyncio
 import logging
@@ -14,12 +14,12 @@ from tierd.remote.view import Claim, ClaimState
 log = logging.getLogger(__name__)
 
 OWED: Final = "access.owed"
-"""Where the registry notes that the bucket may know rules that it lacks; while it does, none are written there."""
+"""Registry key that is set while the bucket may hold ACLs that have not been loaded. It suspends the backup."""
 _NOT_LOADED = "the bucket was unavailable at startup, so its ACLs and quotas have not been loaded; restart tierd"
 
 
 class AccessTier(Protocol):
-    """What is needed of the bucket."""
+    """The part of the tierer's interface that the backup uses."""
 
     @property
     def claim(self) -> Claim: ...
@@ -30,17 +30,17 @@ class AccessTier(Protocol):
 
 
 class AccessExport:
-    """Looks every *every_ms*, writes when something has changed. Loop thread only; `run` is a task to be cancelled."""
+    """Uploads ACLs and quotas every *every_ms* if they changed. Event loop thread only; cancel `run` to stop it."""
 
     def __init__(self, registry: Registry, tier: AccessTier, clock: Clock, every_ms: int, *, enforced: bool) -> None:
-        """*enforced*: clients are held to the rules."""
+        """*enforced* records whether the authorizer is enabled."""
         self._registry = registry
         self._tier = tier
         self._clock = clock
         self._every_ms = every_ms
         self._enforced = enforced
-        self._written: int | None = None
-        """The registry's changes when the bucket was last known to have all; None: not in this run."""
+        self._exported_changes: int | None = None
+        """The registry's change counter at the last backup, or None if there was none in this run."""
         self._exporting = asyncio.Lock()
         self.failure: Failure | None = None
         """Set while the bucket's current file is unreadable or has not been loaded, which prevents the export."""
@@ -58,7 +58,7 @@ class AccessExport:
             async with self._exporting:
                 await self._export()
         except TierdError as error:
-            log.warning("access rules and quotas are not in the bucket yet: %s", error)
+            log.warning("cannot back up ACLs and quotas to the bucket, will retry: %s", error)
             if isinstance(error, CorruptFile):
                 self.failure = Failure(operation=Operation.ACCESS_FILE, error=str(error))
             return error
@@ -66,17 +66,17 @@ class AccessExport:
 
     async def _export(self) -> None:
         changes = self._registry.access_changes
-        if changes == self._written:
+        if changes == self._exported_changes:
             return
-        file = await asyncio.to_thread(self._taken)
+        file = await asyncio.to_thread(self._snapshot)
         if await asyncio.to_thread(self._registry.get, OWED):
             self.failure = None if file.is_empty else Failure(operation=Operation.ACCESS_FILE, error=_NOT_LOADED)
             return
-        if self._written is not None or not file.is_empty or await self._tier.newest_access() is not None:
+        if self._exported_changes is not None or not file.is_empty or await self._tier.newest_access() is not None:
             await self._tier.keep_access(await asyncio.to_thread(encode_access, file))
-        self._written, self.failure = changes, None
+        self._exported_changes, self.failure = changes, None
 
-    def _taken(self) -> AccessFile:
+    def _snapshot(self) -> AccessFile:
         registry = self._registry
         return AccessFile(
             taken_ms=self._clock.now_ms(),

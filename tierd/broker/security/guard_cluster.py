@@ -1,4 +1,4 @@
-"""Guards of the APIs that are about the cluster as a whole: one right opens all of the request."""
+"""Authorization checks for cluster-level APIs, where one permission on the cluster covers the entire request."""
 
 from typing import Any
 
@@ -8,98 +8,100 @@ from tierd.broker.security.guard_topics import cluster_bits
 from tierd.broker.security.guarding import CLUSTER_DENIED, Answer, Fields, Go, Guard
 from tierd.wire.api import ApiKey
 
-_WHOLE: Fields = {"error_code": CLUSTER_DENIED, "error_message": "Cluster authorization failed."}
+_DENIED: Fields = {"error_code": CLUSTER_DENIED, "error_message": "Cluster authorization failed."}
 
 
 def table() -> dict[ApiKey, Guard]:
     describe, alter = Operation.DESCRIBE, Operation.ALTER
     return {
         ApiKey.DESCRIBE_CLUSTER: describe_cluster,
-        ApiKey.DESCRIBE_QUORUM: whole(describe, _WHOLE),
-        ApiKey.DESCRIBE_LOG_DIRS: whole(describe, {"error_code": CLUSTER_DENIED, "results": ()}),
+        ApiKey.DESCRIBE_QUORUM: require_cluster(describe, _DENIED),
+        ApiKey.DESCRIBE_LOG_DIRS: require_cluster(describe, {"error_code": CLUSTER_DENIED, "results": ()}),
         ApiKey.ALTER_REPLICA_LOG_DIRS: alter_replica_log_dirs,
         ApiKey.ALTER_PARTITION_REASSIGNMENTS: alter_reassignments,
         ApiKey.ELECT_LEADERS: elect_leaders,
-        ApiKey.LIST_CONFIG_RESOURCES: whole(
+        ApiKey.LIST_CONFIG_RESOURCES: require_cluster(
             Operation.DESCRIBE_CONFIGS, {"error_code": CLUSTER_DENIED, "config_resources": ()}
         ),
-        ApiKey.LIST_PARTITION_REASSIGNMENTS: whole(describe, _WHOLE),
-        ApiKey.DESCRIBE_CLIENT_QUOTAS: whole(Operation.DESCRIBE_CONFIGS, {**_WHOLE, "entries": None}),
+        ApiKey.LIST_PARTITION_REASSIGNMENTS: require_cluster(describe, _DENIED),
+        ApiKey.DESCRIBE_CLIENT_QUOTAS: require_cluster(Operation.DESCRIBE_CONFIGS, {**_DENIED, "entries": None}),
         ApiKey.ALTER_CLIENT_QUOTAS: alter_quotas,
-        ApiKey.DESCRIBE_ACLS: whole(describe, _WHOLE),
-        ApiKey.CREATE_ACLS: for_each(alter, "creations", "results"),
-        ApiKey.DELETE_ACLS: for_each(alter, "filters", "filter_results"),
-        ApiKey.SASL_HANDSHAKE: for_everybody,
-        ApiKey.SASL_AUTHENTICATE: for_everybody,
-        ApiKey.DESCRIBE_USER_SCRAM_CREDENTIALS: whole(describe, {**_WHOLE, "results": [{"user": "", **_WHOLE}]}),
+        ApiKey.DESCRIBE_ACLS: require_cluster(describe, _DENIED),
+        ApiKey.CREATE_ACLS: require_cluster_per_row(alter, "creations", "results"),
+        ApiKey.DELETE_ACLS: require_cluster_per_row(alter, "filters", "filter_results"),
+        ApiKey.SASL_HANDSHAKE: allow_all,
+        ApiKey.SASL_AUTHENTICATE: allow_all,
+        ApiKey.DESCRIBE_USER_SCRAM_CREDENTIALS: require_cluster(
+            describe, {**_DENIED, "results": [{"user": "", **_DENIED}]}
+        ),
         ApiKey.ALTER_USER_SCRAM_CREDENTIALS: alter_users,
     }
 
 
-def whole(operation: Operation, refusal: Fields) -> Guard:
-    """The right to *operation* on the cluster opens the API; else *refusal* is the answer."""
+def require_cluster(operation: Operation, denial: Fields) -> Guard:
+    """Return a check that requires *operation* on the cluster, and otherwise responds with *denial*."""
 
-    async def guard(asking: Asking, request: Any, go: Go) -> Answer:
-        return await go(request) if asking.cluster(operation) else refusal
+    async def check(auth: Asking, request: Any, proceed: Go) -> Answer:
+        return await proceed(request) if auth.cluster(operation) else denial
 
-    return guard
-
-
-def for_each(operation: Operation, asked: str, answered: str) -> Guard:
-    """The same, where each row of the request has its answer."""
-
-    async def guard(asking: Asking, request: Any, go: Go) -> Answer:
-        if asking.cluster(operation):
-            return await go(request)
-        return {answered: [_WHOLE] * len(getattr(request, asked))}
-
-    return guard
+    return check
 
 
-async def for_everybody(asking: Asking, request: Any, go: Go) -> Answer:
-    return await go(request)
+def require_cluster_per_row(operation: Operation, request_field: str, response_field: str) -> Guard:
+    """Like `require_cluster`, but deny with one row in *response_field* for each row in *request_field*."""
+
+    async def check(auth: Asking, request: Any, proceed: Go) -> Answer:
+        if auth.cluster(operation):
+            return await proceed(request)
+        return {response_field: [_DENIED] * len(getattr(request, request_field))}
+
+    return check
 
 
-async def alter_users(asking: Asking, request: Any, go: Go) -> Answer:
-    if asking.cluster(Operation.ALTER):
-        return await go(request)
+async def allow_all(auth: Asking, request: Any, proceed: Go) -> Answer:
+    return await proceed(request)
+
+
+async def alter_users(auth: Asking, request: Any, proceed: Go) -> Answer:
+    if auth.cluster(Operation.ALTER):
+        return await proceed(request)
     users = dict.fromkeys(row.name for row in (*request.deletions, *request.upsertions))
-    return {"results": [{"user": user, **_WHOLE} for user in users]}
+    return {"results": [{"user": user, **_DENIED} for user in users]}
 
 
-async def describe_cluster(asking: Asking, request: Any, go: Go) -> Answer:
-    """Everybody may ask where the brokers are."""
-    answer = await go(request)
-    if answer["error_code"] or not request.include_cluster_authorized_operations:
-        return answer
-    return {**answer, "cluster_authorized_operations": cluster_bits(asking)}
+async def describe_cluster(auth: Asking, request: Any, proceed: Go) -> Answer:
+    """Any client may describe the cluster. Only the authorized operations in the response depend on ACLs."""
+    response = await proceed(request)
+    if response["error_code"] or not request.include_cluster_authorized_operations:
+        return response
+    return {**response, "cluster_authorized_operations": cluster_bits(auth)}
 
 
-async def alter_replica_log_dirs(asking: Asking, request: Any, go: Go) -> Answer:
-    if asking.cluster(Operation.ALTER):
-        return await go(request)
+async def alter_replica_log_dirs(auth: Asking, request: Any, proceed: Go) -> Answer:
+    if auth.cluster(Operation.ALTER):
+        return await proceed(request)
     results: dict[str, list[Fields]] = {}
-    for wish in request.dirs:
-        for topic in wish.topics:
+    for log_dir in request.dirs:
+        for topic in log_dir.topics:
             rows = results.setdefault(topic.name, [])
             rows += ({"partition_index": number, "error_code": CLUSTER_DENIED} for number in topic.partitions)
     return {"results": [{"topic_name": topic, "partitions": rows} for topic, rows in results.items()]}
 
 
-async def elect_leaders(asking: Asking, request: Any, go: Go) -> Answer:
-    if asking.cluster(Operation.ALTER):
-        return await go(request)
-    refused = {"error_code": CLUSTER_DENIED, "error_message": _WHOLE["error_message"]}
+async def elect_leaders(auth: Asking, request: Any, proceed: Go) -> Answer:
+    if auth.cluster(Operation.ALTER):
+        return await proceed(request)
+    denied = {"error_code": CLUSTER_DENIED, "error_message": _DENIED["error_message"]}
     rows = [
-        {"topic": row.topic, "partition_result": [{"partition_id": n, **refused} for n in row.partitions]}
+        {"topic": row.topic, "partition_result": [{"partition_id": n, **denied} for n in row.partitions]}
         for row in request.topic_partitions or ()
     ]
     return {"error_code": CLUSTER_DENIED, "replica_election_results": rows}
 
 
-async def alter_reassignments(asking: Asking, request: Any, go: Go) -> Answer:
-    if asking.cluster(Operation.ALTER):
-        return await go(request)
+async def alter_reassignments(auth: Asking, request: Any, proceed: Go) -> Answer:
+    if auth.cluster(Operation.ALTER):
+        return await proceed(request)
     rows = [
         {
             "name": topic.name,
@@ -109,14 +111,14 @@ async def alter_reassignments(asking: Asking, request: Any, go: Go) -> Answer:
         }
         for topic in request.topics
     ]
-    return {**_WHOLE, "responses": rows}
+    return {**_DENIED, "responses": rows}
 
 
-async def alter_quotas(asking: Asking, request: Any, go: Go) -> Answer:
-    if asking.cluster(Operation.ALTER_CONFIGS):
-        return await go(request)
+async def alter_quotas(auth: Asking, request: Any, proceed: Go) -> Answer:
+    if auth.cluster(Operation.ALTER_CONFIGS):
+        return await proceed(request)
     entities = [
         [{"entity_type": row.entity_type, "entity_name": row.entity_name} for row in entry.entity]
         for entry in request.entries
     ]
-    return {"entries": [{**_WHOLE, "entity": entity} for entity in entities]}
+    return {"entries": [{**_DENIED, "entity": entity} for entity in entities]}

@@ -1,4 +1,4 @@
-"""Guards of Produce, inside its handler: it has a short way for requests that look like earlier ones."""
+"""Authorization checks for Produce. The handler calls them itself, because its fast path bypasses full decoding."""
 
 from collections.abc import Mapping
 
@@ -11,31 +11,31 @@ from tierd.wire.produce import ProduceRequest
 from tierd.wire.produce_shape import ProduceShape
 
 
-def may_write(rights: Rights, shape: ProduceShape) -> bool:
-    """Whether all that a request of this shape asks for is allowed."""
-    if not rights.may_write(shape.topic):
+def may_write(permissions: Rights, shape: ProduceShape) -> bool:
+    """Return whether a fast path request of this shape is fully authorized."""
+    if not permissions.may_write(shape.topic):
         return False
     name = shape.transactional_id
-    return name is None or rights.may(Operation.WRITE, Kind.TRANSACTIONAL_ID, name)
+    return name is None or permissions.may(Operation.WRITE, Kind.TRANSACTIONAL_ID, name)
 
 
-def denials(asking: Asking, request: ProduceRequest) -> Mapping[TopicPartition, ErrorCode]:
-    """What its sender may not write. Who may not use the transactional id may write nothing."""
+def denials(auth: Asking, request: ProduceRequest) -> Mapping[TopicPartition, ErrorCode]:
+    """Return the error of each unauthorized partition. An unauthorized transactional id fails all partitions."""
     name = request.transactional_id
-    if name is not None and not asking.transaction(Operation.WRITE, name):
+    if name is not None and not auth.transaction(Operation.WRITE, name):
         code = ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
         return {TopicPartition(topic, index): code for topic, rows in request.topics for index, _ in rows}
     code = ErrorCode.TOPIC_AUTHORIZATION_FAILED
-    denied = {topic for topic, _ in request.topics if not asking.writes(topic)}
+    denied = {topic for topic, _ in request.topics if not auth.writes(topic)}
     rows = ((topic, index) for topic, rows in request.topics if topic in denied for index, _ in rows)
     return {TopicPartition(topic, index): code for topic, index in rows}
 
 
 def without(request: ProduceRequest, denied: Mapping[TopicPartition, ErrorCode]) -> ProduceRequest:
-    """The request without what is denied, for those who act on all that it names."""
+    """Return the request without the *denied* partitions."""
     if not denied:
         return request
-    left = [
+    allowed = [
         (topic, [row for row in rows if TopicPartition(topic, row[0]) not in denied]) for topic, rows in request.topics
     ]
-    return request._replace(topics=left)
+    return request._replace(topics=allowed)

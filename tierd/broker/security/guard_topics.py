@@ -1,4 +1,4 @@
-"""Guards of the APIs that name topics: metadata, making and deleting, settings, records."""
+"""Authorization checks for the APIs that name topics: metadata, creation and deletion, configs and offsets."""
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -27,19 +27,19 @@ from tierd.wire.errors import ErrorCode
 
 _DENIED_TOPIC: Final[Fields] = {"error_code": TOPIC_DENIED, "topic_id": None, "is_internal": False, "partitions": ()}
 _TOPIC_CONFIG, _GROUP_CONFIG = 2, 32
-"""Resource types of settings; those of all others are the cluster's."""
+"""Config resource types with their own ACLs. All other types are authorized against the cluster."""
 
 
 @dataclass(frozen=True, slots=True)
-class _Named:
-    """A topic in a request that was not in it so."""
+class _TopicEntry:
+    """A topic entry that a check inserts into a request."""
 
     name: str
     topic_id: None = None
 
 
 class TopicGuards:
-    """What they need to know of topics: which there are."""
+    """The checks that depend on which topics exist."""
 
     def __init__(self, partitions: Partitions, *, auto_create: bool) -> None:
         self._partitions = partitions
@@ -53,143 +53,147 @@ class TopicGuards:
             ApiKey.CREATE_TOPICS: create_topics,
             ApiKey.DELETE_TOPICS: self.delete_topics,
             ApiKey.CREATE_PARTITIONS: create_partitions,
-            ApiKey.DESCRIBE_CONFIGS: of_configs(Operation.DESCRIBE_CONFIGS, "results", {"configs": ()}),
-            ApiKey.ALTER_CONFIGS: of_configs(Operation.ALTER_CONFIGS, "responses", {}),
-            ApiKey.INCREMENTAL_ALTER_CONFIGS: of_configs(Operation.ALTER_CONFIGS, "responses", {}),
-            ApiKey.LIST_OFFSETS: of_partitions(describe, _index, {"offset": -1, "timestamp": -1, "leader_epoch": -1}),
-            ApiKey.OFFSET_FOR_LEADER_EPOCH: epoch_ends,
-            ApiKey.DELETE_RECORDS: of_partitions(delete, _index, {"low_watermark": -1}),
-            ApiKey.DESCRIBE_PRODUCERS: of_partitions(read, _itself, {"error_message": None}, rows="partition_indexes"),
+            ApiKey.DESCRIBE_CONFIGS: config_check(Operation.DESCRIBE_CONFIGS, "results", {"configs": ()}),
+            ApiKey.ALTER_CONFIGS: config_check(Operation.ALTER_CONFIGS, "responses", {}),
+            ApiKey.INCREMENTAL_ALTER_CONFIGS: config_check(Operation.ALTER_CONFIGS, "responses", {}),
+            ApiKey.LIST_OFFSETS: partition_check(describe, _index, {"offset": -1, "timestamp": -1, "leader_epoch": -1}),
+            ApiKey.OFFSET_FOR_LEADER_EPOCH: offset_for_leader_epoch,
+            ApiKey.DELETE_RECORDS: partition_check(delete, _index, {"low_watermark": -1}),
+            ApiKey.DESCRIBE_PRODUCERS: partition_check(
+                read, _itself, {"error_message": None}, rows="partition_indexes"
+            ),
         }
 
-    async def metadata(self, asking: Asking, request: Any, go: Go) -> Answer:
-        version = asking.header.version
-        refused: list[Fields] = []
-        everything = request.topics is None or (version == 0 and not request.topics)
-        left = request
-        if not everything:
+    async def metadata(self, auth: Asking, request: Any, proceed: Go) -> Answer:
+        version = auth.header.version
+        rejected: list[Fields] = []
+        all_topics = request.topics is None or (version == 0 and not request.topics)
+        permitted = request
+        if not all_topics:
             allowed = []
             async for row in in_turns(request.topics, A_TURN):
-                why = self._metadata_refusal(asking, request, row)
-                if why is None:
+                denial = self._metadata_denial(auth, request, row)
+                if denial is None:
                     allowed.append(row)
                 else:
-                    refused.append(why)
-            left = changed(request, topics=tuple(allowed))
-        answer = (
-            dict(await go(left)) if everything or version or left.topics else await self._without_topics(request, go)
+                    rejected.append(denial)
+            permitted = changed(request, topics=tuple(allowed))
+        response = (
+            dict(await proceed(permitted))
+            if all_topics or version or permitted.topics
+            else await self._without_topics(request, proceed)
         )
-        shown = answer["topics"]
-        if everything:
-            shown, _ = await split(shown, lambda row: asking.topic(Operation.DESCRIBE, row["name"], quiet=True))
+        visible = response["topics"]
+        if all_topics:
+            visible, _ = await split(visible, lambda row: auth.topic(Operation.DESCRIBE, row["name"], quiet=True))
         if getattr(request, "include_topic_authorized_operations", False):
-            shown = await _with_bits(asking, shown)
+            visible = await _with_operations(auth, visible)
         if getattr(request, "include_cluster_authorized_operations", False):
-            answer["cluster_authorized_operations"] = cluster_bits(asking)
-        return {**answer, "topics": [*shown, *unique(refused)]}
+            response["cluster_authorized_operations"] = cluster_bits(auth)
+        return {**response, "topics": [*visible, *unique(rejected)]}
 
-    async def _without_topics(self, request: Any, go: Go) -> Fields:
-        """Of no topic at all, which in version 0 cannot be asked for."""
-        answer = dict(await go(changed(request, topics=(_Named(""),))))
-        return {**answer, "topics": []}
+    async def _without_topics(self, request: Any, proceed: Go) -> Fields:
+        """Return metadata without topics. Version 0 cannot request that, since an empty list means all topics."""
+        response = dict(await proceed(changed(request, topics=(_TopicEntry(""),))))
+        return {**response, "topics": []}
 
-    def _metadata_refusal(self, asking: Asking, request: Any, row: Any) -> Fields | None:
+    def _metadata_denial(self, auth: Asking, request: Any, row: Any) -> Fields | None:
         topic_id, name = getattr(row, "topic_id", None), row.name
         if topic_id is not None and name is None:
             topic = self._partitions.topic_by_id(Uuid(topic_id.bytes))
-            if topic is None or asking.topic(Operation.DESCRIBE, topic.name):
+            if topic is None or auth.topic(Operation.DESCRIBE, topic.name):
                 return None
             return {**_DENIED_TOPIC, "name": None, "topic_id": topic_id}
-        if not asking.topic(Operation.DESCRIBE, name or ""):
+        if not auth.topic(Operation.DESCRIBE, name or ""):
             return {**_DENIED_TOPIC, "name": name}
-        makes = self._auto_create and getattr(request, "allow_auto_topic_creation", True)
-        if not makes or self._partitions.topic(name) is not None:
+        may_create = self._auto_create and getattr(request, "allow_auto_topic_creation", True)
+        if not may_create or self._partitions.topic(name) is not None:
             return None
-        if asking.cluster(Operation.CREATE, quiet=True) or asking.topic(Operation.CREATE, name):
+        if auth.cluster(Operation.CREATE, quiet=True) or auth.topic(Operation.CREATE, name):
             return None
         return {**_DENIED_TOPIC, "name": name}
 
-    async def describe_topic_partitions(self, asking: Asking, request: Any, go: Go) -> Answer:
+    async def describe_topic_partitions(self, auth: Asking, request: Any, proceed: Go) -> Answer:
         named = [row.name for row in request.topics]
-        every = named or [topic.name for topic in self._partitions.topics()]
+        names = named or [topic.name for topic in self._partitions.topics()]
         quiet = not named
-        allowed, refused = await split(every, lambda name: asking.topic(Operation.DESCRIBE, name, quiet=quiet))
-        begin = "" if request.cursor is None else request.cursor.topic_name
-        rows = [{**_DENIED_TOPIC, "name": name} for name in dict.fromkeys(refused) if named and name >= begin]
+        allowed, rejected = await split(names, lambda name: auth.topic(Operation.DESCRIBE, name, quiet=quiet))
+        start_name = "" if request.cursor is None else request.cursor.topic_name
+        rows = [{**_DENIED_TOPIC, "name": name} for name in dict.fromkeys(rejected) if named and name >= start_name]
         cursor = request.cursor
-        if begin and begin not in allowed:
+        if start_name and start_name not in allowed:
             cursor = None
-            allowed = [name for name in allowed if name >= begin]
+            allowed = [name for name in allowed if name >= start_name]
         if not allowed:
             return {"topics": rows, "next_cursor": None}
-        topics = tuple(_Named(name) for name in allowed)
-        answer = await go(changed(request, topics=topics, cursor=cursor))
-        shown = await _with_bits(asking, answer["topics"])
-        return {**answer, "topics": [*shown, *rows]}
+        topics = tuple(_TopicEntry(name) for name in allowed)
+        response = await proceed(changed(request, topics=topics, cursor=cursor))
+        visible = await _with_operations(auth, response["topics"])
+        return {**response, "topics": [*visible, *rows]}
 
-    async def delete_topics(self, asking: Asking, request: Any, go: Go) -> Answer:
-        if asking.cluster(Operation.DELETE, quiet=True):
-            return await go(request)
+    async def delete_topics(self, auth: Asking, request: Any, proceed: Go) -> Answer:
+        if auth.cluster(Operation.DELETE, quiet=True):
+            return await proceed(request)
         if not hasattr(request, "topics"):
-            names, refused = await split(
-                request.topic_names, lambda name: self._undeletable(asking, name, None) is None
+            names, rejected = await split(
+                request.topic_names, lambda name: self._deletion_denial(auth, name, None) is None
             )
-            rows = [self._undeletable(asking, name, None) for name in dict.fromkeys(refused)]
-            left = changed(request, topic_names=tuple(names))
+            rows = [self._deletion_denial(auth, name, None) for name in dict.fromkeys(rejected)]
+            permitted = changed(request, topic_names=tuple(names))
         else:
-            given, wrong = await split(
-                request.topics, lambda topic: self._undeletable(asking, topic.name, topic.topic_id) is None
+            topics, denied_topics = await split(
+                request.topics, lambda topic: self._deletion_denial(auth, topic.name, topic.topic_id) is None
             )
-            rows = [self._undeletable(asking, topic.name, topic.topic_id) for topic in wrong]
-            left = changed(request, topics=tuple(given))
-        answer = await go(left)
-        return {**answer, "responses": [*answer["responses"], *rows]}
+            rows = [self._deletion_denial(auth, topic.name, topic.topic_id) for topic in denied_topics]
+            permitted = changed(request, topics=tuple(topics))
+        response = await proceed(permitted)
+        return {**response, "responses": [*response["responses"], *rows]}
 
-    def _undeletable(self, asking: Asking, name: str | None, topic_id: Any) -> Fields | None:
+    def _deletion_denial(self, auth: Asking, name: str | None, topic_id: Any) -> Fields | None:
         denied: Fields = {"name": name, "topic_id": topic_id, "error_code": TOPIC_DENIED, "error_message": None}
         if name is not None and topic_id is not None:
-            return None  # refused whatever the rights
+            return None  # the handler rejects this regardless of ACLs
         if name is None:
             topic = None if topic_id is None else self._partitions.topic_by_id(Uuid(topic_id.bytes))
-            if topic is None or asking.topic(Operation.DELETE, topic.name):
+            if topic is None or auth.topic(Operation.DELETE, topic.name):
                 return None
-            shown = asking.topic(Operation.DESCRIBE, topic.name, quiet=True)
-            return {**denied, "name": topic.name if shown else None}
-        if not asking.topic(Operation.DESCRIBE, name):
+            visible = auth.topic(Operation.DESCRIBE, topic.name, quiet=True)
+            return {**denied, "name": topic.name if visible else None}
+        if not auth.topic(Operation.DESCRIBE, name):
             return {**denied, "topic_id": None}
-        if self._partitions.topic(name) is None or asking.topic(Operation.DELETE, name):
+        if self._partitions.topic(name) is None or auth.topic(Operation.DELETE, name):
             return None
         return {**denied, "topic_id": None}
 
 
-async def _with_bits(asking: Asking, rows: Iterable[Fields]) -> list[Fields]:
-    """Topics, each with what may be done with it; one that nobody knows has no name, and nothing to be done."""
+async def _with_operations(auth: Asking, rows: Iterable[Fields]) -> list[Fields]:
+    """Add the authorized operations to each topic, except to unknown topic ids, which have no name."""
     return [
-        {**row, "topic_authorized_operations": asking.rights.bits(OF_TOPIC, Kind.TOPIC, row["name"])}
+        {**row, "topic_authorized_operations": auth.rights.bits(OF_TOPIC, Kind.TOPIC, row["name"])}
         if row["name"] is not None
         else row
         async for row in in_turns(rows, A_TURN // len(OF_TOPIC))
     ]
 
 
-def cluster_bits(asking: Asking) -> int:
-    """Nothing at all for who may not describe the cluster."""
-    return asking.rights.bits(OF_CLUSTER, Kind.CLUSTER) if asking.cluster(Operation.DESCRIBE) else 0
+def cluster_bits(auth: Asking) -> int:
+    """Return the authorized cluster operations, or none if the client may not describe the cluster."""
+    return auth.rights.bits(OF_CLUSTER, Kind.CLUSTER) if auth.cluster(Operation.DESCRIBE) else 0
 
 
 def unique(rows: list[Fields]) -> list[Fields]:
-    """Each topic once, however often it was named."""
+    """Remove duplicate topics."""
     return list({(row["name"], row["topic_id"]): row for row in rows}.values())
 
 
-async def create_topics(asking: Asking, request: Any, go: Go) -> Answer:
-    everywhere = asking.cluster(Operation.CREATE, quiet=True)
-    allowed, refused = await split(
-        request.topics, lambda topic: everywhere or asking.topic(Operation.CREATE, topic.name)
+async def create_topics(auth: Asking, request: Any, proceed: Go) -> Answer:
+    on_cluster = auth.cluster(Operation.CREATE, quiet=True)
+    allowed, rejected = await split(
+        request.topics, lambda topic: on_cluster or auth.topic(Operation.CREATE, topic.name)
     )
-    answer = await go(changed(request, topics=tuple(allowed)))
-    rows = [_without_config(asking, row) for row in answer["topics"]]
-    for name in dict.fromkeys(topic.name for topic in refused):
+    response = await proceed(changed(request, topics=tuple(allowed)))
+    rows = [_without_config(auth, row) for row in response["topics"]]
+    for name in dict.fromkeys(topic.name for topic in rejected):
         rows.append(
             {
                 "name": name,
@@ -201,55 +205,55 @@ async def create_topics(asking: Asking, request: Any, go: Go) -> Answer:
                 "configs": (),
             }
         )
-    return {**answer, "topics": rows}
+    return {**response, "topics": rows}
 
 
-def _without_config(asking: Asking, row: Fields) -> Fields:
-    """Who may make a topic need not be allowed to see its settings."""
-    if row["error_code"] or asking.topic(Operation.DESCRIBE_CONFIGS, row["name"], quiet=True):
+def _without_config(auth: Asking, row: Fields) -> Fields:
+    """Hide the configs of a created topic unless the client is authorized to describe them."""
+    if row["error_code"] or auth.topic(Operation.DESCRIBE_CONFIGS, row["name"], quiet=True):
         return row
     hidden = {"num_partitions": -1, "replication_factor": -1, "configs": (), "topic_config_error_code": TOPIC_DENIED}
     return {**row, **hidden}
 
 
-async def create_partitions(asking: Asking, request: Any, go: Go) -> Answer:
-    allowed, refused = await split(request.topics, lambda topic: asking.topic(Operation.ALTER, topic.name))
-    answer = await go(changed(request, topics=tuple(allowed)))
-    names = dict.fromkeys(topic.name for topic in refused)
+async def create_partitions(auth: Asking, request: Any, proceed: Go) -> Answer:
+    allowed, rejected = await split(request.topics, lambda topic: auth.topic(Operation.ALTER, topic.name))
+    response = await proceed(changed(request, topics=tuple(allowed)))
+    names = dict.fromkeys(topic.name for topic in rejected)
     rows = [{"name": name, "error_code": TOPIC_DENIED, "error_message": None} for name in names]
-    return {**answer, "results": [*answer["results"], *rows]}
+    return {**response, "results": [*response["results"], *rows]}
 
 
-def of_configs(operation: Operation, results: str, more: Fields) -> Guard:
-    """Of settings, each under the kind of what has them. *more*: what a refusal has beside its error."""
+def config_check(operation: Operation, results: str, extra: Fields) -> Guard:
+    """Return a check that authorizes each config resource by its type. *extra* holds more fields of a denial."""
 
-    def error(asking: Asking, kind: int, name: str) -> ErrorCode:
+    def error(auth: Asking, kind: int, name: str) -> ErrorCode:
         if kind == _TOPIC_CONFIG:
-            return ErrorCode.NONE if asking.topic(operation, name) else TOPIC_DENIED
+            return ErrorCode.NONE if auth.topic(operation, name) else TOPIC_DENIED
         if kind == _GROUP_CONFIG:
-            return ErrorCode.NONE if asking.group(operation, name) else GROUP_DENIED
-        return ErrorCode.NONE if asking.cluster(operation) else CLUSTER_DENIED
+            return ErrorCode.NONE if auth.group(operation, name) else GROUP_DENIED
+        return ErrorCode.NONE if auth.cluster(operation) else CLUSTER_DENIED
 
-    async def guard(asking: Asking, request: Any, go: Go) -> Answer:
+    async def check(auth: Asking, request: Any, proceed: Go) -> Answer:
         errors = [
-            error(asking, row.resource_type, row.resource_name) async for row in in_turns(request.resources, A_TURN)
+            error(auth, row.resource_type, row.resource_name) async for row in in_turns(request.resources, A_TURN)
         ]
-        judged = list(zip(request.resources, errors, strict=True))
-        answer = await go(changed(request, resources=tuple(row for row, code in judged if not code)))
+        checked = list(zip(request.resources, errors, strict=True))
+        response = await proceed(changed(request, resources=tuple(row for row, code in checked if not code)))
         rows = [
             {
                 "error_code": code,
                 "error_message": None,
                 "resource_type": row.resource_type,
                 "resource_name": row.resource_name,
-                **more,
+                **extra,
             }
-            for row, code in judged
+            for row, code in checked
             if code
         ]
-        return {**answer, results: [*answer[results], *rows]}
+        return {**response, results: [*response[results], *rows]}
 
-    return guard
+    return check
 
 
 def _index(part: Any) -> int:
@@ -262,40 +266,40 @@ def _itself(part: Any) -> int:
     return index
 
 
-async def epoch_ends(asking: Asking, request: Any, go: Go) -> Answer:
-    if asking.cluster(Operation.CLUSTER_ACTION, quiet=True):  # brokers ask so, too
-        return await go(request)
-    allowed, refused = await split(request.topics, lambda row: asking.topic(Operation.DESCRIBE, row.topic))
-    answer = await go(changed(request, topics=tuple(allowed)))
-    more = {"error_code": TOPIC_DENIED, "leader_epoch": -1, "end_offset": -1}
+async def offset_for_leader_epoch(auth: Asking, request: Any, proceed: Go) -> Answer:
+    if auth.cluster(Operation.CLUSTER_ACTION, quiet=True):  # the permission that brokers use
+        return await proceed(request)
+    allowed, rejected = await split(request.topics, lambda row: auth.topic(Operation.DESCRIBE, row.topic))
+    response = await proceed(changed(request, topics=tuple(allowed)))
+    extra = {"error_code": TOPIC_DENIED, "leader_epoch": -1, "end_offset": -1}
     denied = [
-        {"topic": row.topic, "partitions": [{"partition": part.partition, **more} for part in row.partitions]}
-        for row in refused
+        {"topic": row.topic, "partitions": [{"partition": part.partition, **extra} for part in row.partitions]}
+        for row in rejected
     ]
-    return {**answer, "topics": [*answer["topics"], *denied]}
+    return {**response, "topics": [*response["topics"], *denied]}
 
 
-def of_partitions(
-    operation: Operation, index: Callable[[Any], int], more: Fields, *, rows: str = "partitions"
+def partition_check(
+    operation: Operation, index: Callable[[Any], int], extra: Fields, *, rows: str = "partitions"
 ) -> Guard:
-    """Of partitions under their topics, in fields `topics` of request and answer. *rows*: where the request has them.
+    """Return a check for an API whose request and response both list partitions under `topics`.
 
-    *more*: what a refusal has beside index and error.
+    *rows* is the request field that holds the partitions. *extra* holds more fields of a denied partition.
     """
 
-    async def guard(asking: Asking, request: Any, go: Go) -> Answer:
-        allowed, refused = await split(request.topics, lambda topic: asking.topic(operation, topic.name))
-        answer = await go(changed(request, topics=tuple(allowed)))
+    async def check(auth: Asking, request: Any, proceed: Go) -> Answer:
+        allowed, rejected = await split(request.topics, lambda topic: auth.topic(operation, topic.name))
+        response = await proceed(changed(request, topics=tuple(allowed)))
         denied = [
             {
                 "name": topic.name,
                 "partitions": [
-                    {"partition_index": index(part), "error_code": TOPIC_DENIED, **more}
+                    {"partition_index": index(part), "error_code": TOPIC_DENIED, **extra}
                     for part in getattr(topic, rows)
                 ],
             }
-            for topic in refused
+            for topic in rejected
         ]
-        return {**answer, "topics": [*answer["topics"], *denied]}
+        return {**response, "topics": [*response["topics"], *denied]}
 
-    return guard
+    return check

@@ -1,4 +1,4 @@
-"""Guards of the producer and transaction APIs, but for Produce itself."""
+"""Authorization checks for InitProducerId and the transaction APIs."""
 
 from typing import Any
 
@@ -22,8 +22,8 @@ from tierd.broker.security.guarding import (
 from tierd.wire.api import ApiKey
 from tierd.wire.errors import ErrorCode
 
-_BATCHED_FROM = 4
-"""AddPartitionsToTxn: from here on it is for brokers."""
+_BATCHED_VERSION = 4
+"""From this version, AddPartitionsToTxn is an inter-broker API."""
 _NO_PRODUCER: Fields = {"producer_id": -1, "producer_epoch": -1}
 
 
@@ -43,79 +43,81 @@ class TransactionGuards:
             ApiKey.LIST_TRANSACTIONS: list_transactions,
         }
 
-    async def add_partitions(self, asking: Asking, request: Any, go: Go) -> Answer:
-        if asking.header.version >= _BATCHED_FROM:
-            return await go(request) if asking.cluster(Operation.CLUSTER_ACTION) else {"error_code": CLUSTER_DENIED}
+    async def add_partitions(self, auth: Asking, request: Any, proceed: Go) -> Answer:
+        if auth.header.version >= _BATCHED_VERSION:
+            return await proceed(request) if auth.cluster(Operation.CLUSTER_ACTION) else {"error_code": CLUSTER_DENIED}
         topics = request.v3_and_below_topics
-        if not asking.transaction(Operation.WRITE, request.v3_and_below_transactional_id):
-            return _added((topic.name, number, TRANSACTION_DENIED) for topic in topics for number in topic.partitions)
-        _, refused = await split(topics, lambda topic: asking.topic(Operation.WRITE, topic.name))
-        denied = {topic.name for topic in refused}
+        if not auth.transaction(Operation.WRITE, request.v3_and_below_transactional_id):
+            return _add_partitions_response(
+                (topic.name, number, TRANSACTION_DENIED) for topic in topics for number in topic.partitions
+            )
+        _, rejected = await split(topics, lambda topic: auth.topic(Operation.WRITE, topic.name))
+        denied = {topic.name for topic in rejected}
         if not denied:
-            return await go(request)
-        return _added(
-            (topic.name, number, self._not_added(topic.name, number, denied))
+            return await proceed(request)
+        return _add_partitions_response(
+            (topic.name, number, self._partition_error(topic.name, number, denied))
             for topic in topics
             for number in topic.partitions
         )
 
-    def _not_added(self, topic: str, number: int, denied: set[str]) -> ErrorCode:
-        """All or none is added."""
+    def _partition_error(self, topic: str, number: int, denied: set[str]) -> ErrorCode:
+        """Return a partition's error when some topic is denied, in which case no partition is added."""
         if topic in denied:
             return TOPIC_DENIED
         known = self._partitions.get(topic, number) is not None
         return ErrorCode.OPERATION_NOT_ATTEMPTED if known else ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
 
 
-def _added(errors: Any) -> Fields:
+def _add_partitions_response(errors: Any) -> Fields:
     by_topic: dict[str, list[Fields]] = {}
     for topic, number, code in errors:
         by_topic.setdefault(topic, []).append({"partition_index": number, "partition_error_code": code})
-    rows = [{"name": topic, "results_by_partition": found} for topic, found in by_topic.items()]
+    rows = [{"name": topic, "results_by_partition": partitions} for topic, partitions in by_topic.items()]
     return {"results_by_topic_v3_and_below": rows}
 
 
-async def init(asking: Asking, request: Any, go: Go) -> Answer:
-    """Who may write to any topic may be an idempotent producer."""
+async def init(auth: Asking, request: Any, proceed: Go) -> Answer:
+    """An idempotent producer needs WRITE on any topic, or IDEMPOTENT_WRITE on the cluster."""
     if request.transactional_id is not None:
-        if not asking.transaction(Operation.WRITE, request.transactional_id):
+        if not auth.transaction(Operation.WRITE, request.transactional_id):
             return {"error_code": TRANSACTION_DENIED, **_NO_PRODUCER}
-        return await go(request)
-    if asking.rights.may_any(Operation.WRITE, Kind.TOPIC) or asking.cluster(Operation.IDEMPOTENT_WRITE):
-        return await go(request)
+        return await proceed(request)
+    if auth.rights.may_any(Operation.WRITE, Kind.TOPIC) or auth.cluster(Operation.IDEMPOTENT_WRITE):
+        return await proceed(request)
     return {"error_code": CLUSTER_DENIED, **_NO_PRODUCER}
 
 
-async def add_offsets(asking: Asking, request: Any, go: Go) -> Answer:
-    if not asking.transaction(Operation.WRITE, request.transactional_id):
+async def add_offsets(auth: Asking, request: Any, proceed: Go) -> Answer:
+    if not auth.transaction(Operation.WRITE, request.transactional_id):
         return {"error_code": TRANSACTION_DENIED}
-    return await go(request) if asking.group(Operation.READ, request.group_id) else {"error_code": GROUP_DENIED}
+    return await proceed(request) if auth.group(Operation.READ, request.group_id) else {"error_code": GROUP_DENIED}
 
 
-async def end(asking: Asking, request: Any, go: Go) -> Answer:
-    if asking.transaction(Operation.WRITE, request.transactional_id):
-        return await go(request)
+async def end(auth: Asking, request: Any, proceed: Go) -> Answer:
+    if auth.transaction(Operation.WRITE, request.transactional_id):
+        return await proceed(request)
     return {"error_code": TRANSACTION_DENIED, **_NO_PRODUCER}
 
 
-async def commit(asking: Asking, request: Any, go: Go) -> Answer:
+async def commit(auth: Asking, request: Any, proceed: Go) -> Answer:
     error = ErrorCode.NONE
-    if not asking.transaction(Operation.WRITE, request.transactional_id):
+    if not auth.transaction(Operation.WRITE, request.transactional_id):
         error = TRANSACTION_DENIED
-    elif not asking.group(Operation.READ, request.group_id):
+    elif not auth.group(Operation.READ, request.group_id):
         error = GROUP_DENIED
     if error:
         return {"topics": [denied_rows(topic, error) for topic in request.topics]}
-    return await committed(asking, request, go)
+    return await committed(auth, request, proceed)
 
 
-async def write_markers(asking: Asking, request: Any, go: Go) -> Answer:
-    if asking.cluster(Operation.ALTER, quiet=True) or asking.cluster(Operation.CLUSTER_ACTION):
-        return await go(request)
-    return {"markers": [_unwritten(marker) for marker in request.markers]}
+async def write_markers(auth: Asking, request: Any, proceed: Go) -> Answer:
+    if auth.cluster(Operation.ALTER, quiet=True) or auth.cluster(Operation.CLUSTER_ACTION):
+        return await proceed(request)
+    return {"markers": [_denied_marker(marker) for marker in request.markers]}
 
 
-def _unwritten(marker: Any) -> Fields:
+def _denied_marker(marker: Any) -> Fields:
     topics = [
         {
             "name": topic.name,
@@ -128,29 +130,29 @@ def _unwritten(marker: Any) -> Fields:
     return {"producer_id": marker.producer_id, "topics": topics}
 
 
-async def describe(asking: Asking, request: Any, go: Go) -> Answer:
-    allowed, refused = await split(request.transactional_ids, lambda name: asking.transaction(Operation.DESCRIBE, name))
-    answer = await go(changed(request, transactional_ids=tuple(allowed)))
-    shown = [_of_its_topics(asking, row) for row in answer["transaction_states"]]
-    denied = [{"transactional_id": name, "error_code": TRANSACTION_DENIED} for name in refused]
-    return {**answer, "transaction_states": [*shown, *denied]}
+async def describe(auth: Asking, request: Any, proceed: Go) -> Answer:
+    allowed, rejected = await split(request.transactional_ids, lambda name: auth.transaction(Operation.DESCRIBE, name))
+    response = await proceed(changed(request, transactional_ids=tuple(allowed)))
+    visible = [_filter_topics(auth, row) for row in response["transaction_states"]]
+    denied = [{"transactional_id": name, "error_code": TRANSACTION_DENIED} for name in rejected]
+    return {**response, "transaction_states": [*visible, *denied]}
 
 
-def _of_its_topics(asking: Asking, row: Fields) -> Fields:
+def _filter_topics(auth: Asking, row: Fields) -> Fields:
     if row["error_code"]:
         return row
     return {
         **row,
-        "topics": [one for one in row["topics"] if asking.topic(Operation.DESCRIBE, one["topic"], quiet=True)],
+        "topics": [topic for topic in row["topics"] if auth.topic(Operation.DESCRIBE, topic["topic"], quiet=True)],
     }
 
 
-async def list_transactions(asking: Asking, request: Any, go: Go) -> Answer:
-    answer = await go(request)
-    if answer["error_code"]:
-        return answer
-    shown, _ = await split(
-        answer["transaction_states"],
-        lambda row: asking.transaction(Operation.DESCRIBE, row["transactional_id"], quiet=True),
+async def list_transactions(auth: Asking, request: Any, proceed: Go) -> Answer:
+    response = await proceed(request)
+    if response["error_code"]:
+        return response
+    visible, _ = await split(
+        response["transaction_states"],
+        lambda row: auth.transaction(Operation.DESCRIBE, row["transactional_id"], quiet=True),
     )
-    return {**answer, "transaction_states": shown}
+    return {**response, "transaction_states": visible}

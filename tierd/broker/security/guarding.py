@@ -1,7 +1,7 @@
-"""How requests are held to the rules: a guard before the handler of each API, which lets through what is allowed.
+"""Wraps each API handler in an authorization check, and provides the helpers that the checks share.
 
-A guard takes from a request what its sender may not do, hands the rest to the handler, and puts an error in the answer
-for each thing that it took. Without an authorizer there are no guards.
+A check removes the unauthorized parts of a request, passes the rest to the handler, and adds an error to the response
+for each removed part. Without an authorizer, the handlers are not wrapped.
 """
 
 import dataclasses
@@ -16,12 +16,12 @@ from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader
 
 A_TURN: Final = 500
-"""Things looked at before others are served."""
+"""Request elements processed before yielding to the event loop."""
 
 Fields = dict[str, Any]
 Answer = Mapping[str, Any]
 Go = Callable[[Any], Awaitable[Answer]]
-"""The handler, with the header in its hand."""
+"""Calls the handler with the given request and the original header."""
 
 
 Guard = Callable[[Asking, Any, Go], Awaitable[Answer]]
@@ -29,29 +29,29 @@ Handler = Callable[[RequestHeader, Any], Awaitable[Any]]
 
 
 def guarded(
-    table: Mapping[ApiKey, Handler], guards: Mapping[ApiKey, Guard], authorizer: Authorizer
+    table: Mapping[ApiKey, Handler], checks: Mapping[ApiKey, Guard], authorizer: Authorizer
 ) -> dict[ApiKey, Handler]:
-    """The table with a guard before each handler. KeyError for a handler that has none: nothing is open by mistake."""
+    """Wrap every handler in its check. Raise KeyError if one has none, so that no API is left open by mistake."""
 
-    def guard(key: ApiKey) -> Handler:
-        keeper, handler = guards[key], table[key]
+    def wrap(key: ApiKey) -> Handler:
+        check, handler = checks[key], table[key]
 
-        async def watched(header: RequestHeader, request: Any) -> Any:
-            return await keeper(authorizer.asking(header), request, lambda left: handler(header, left))
+        async def handle(header: RequestHeader, request: Any) -> Any:
+            return await check(authorizer.asking(header), request, lambda permitted: handler(header, permitted))
 
-        return watched
+        return handle
 
-    return {key: guard(key) for key in table}
+    return {key: wrap(key) for key in table}
 
 
 def changed(request: Any, **fields: object) -> Any:
-    """The request with other fields; those that its version lacks are left out."""
+    """Return a copy of the request with *fields* replaced, ignoring those that its version does not have."""
     names = {field.name for field in dataclasses.fields(request)}
     return dataclasses.replace(request, **{name: value for name, value in fields.items() if name in names})
 
 
 async def split(rows: Iterable[Any], allowed: Callable[[Any], bool]) -> tuple[list[Any], list[Any]]:
-    """Those that are allowed, and the others; in turns, as a client may name very many."""
+    """Split *rows* into the allowed and the denied ones, yielding to the event loop if there are many."""
     sides: tuple[list[Any], list[Any]] = [], []
     async for row in in_turns(rows, A_TURN):
         sides[not allowed(row)].append(row)

@@ -1,4 +1,4 @@
-"""What the rules say to one request: allowed or denied, and which rule decides. Pure."""
+"""ACL evaluation: decides whether an operation is allowed, and by which ACL. Does no I/O."""
 
 import functools
 import ipaddress
@@ -13,15 +13,15 @@ _IMPLIED = {
     Operation.DESCRIBE: frozenset({Operation.READ, Operation.WRITE, Operation.DELETE, Operation.ALTER}),
     Operation.DESCRIBE_CONFIGS: frozenset({Operation.ALTER_CONFIGS}),
 }
-"""Who is allowed one of these is allowed the first, too. Who is denied one of these is not."""
+"""The operations whose ALLOW also allows the key. A DENY of them does not deny it."""
 
-_UNNAMED = "hardcode"
-"""Kafka asks for a resource of this name."""
+_PROBE_NAME = "hardcode"
+"""The resource name that Kafka's authorizeByResourceType probes."""
 
 
 @dataclass(frozen=True, slots=True)
 class Asked:
-    """Who asks from where to do what with which resource."""
+    """An operation on a resource by a principal from a host."""
 
     principal: str
     host: str
@@ -34,21 +34,20 @@ class Asked:
 class Verdict:
     allowed: bool
     by: Acl | None
-    """The rule that decides; None: there is none, what is set for that counts (or nobody is allowed, where others
-    are)."""
+    """The deciding ACL, or None if no ACL applied to the request and the default decided."""
 
 
 @dataclass(slots=True)
-class _OfKind:
-    """The rules of one kind of resource, by name."""
+class _TypeIndex:
+    """The ACLs of one resource type, by resource name or prefix."""
 
     literal: dict[str, list[Acl]] = field(default_factory=lambda: defaultdict(list))
     prefixed: dict[str, list[Acl]] = field(default_factory=lambda: defaultdict(list))
     lengths: list[int] = field(default_factory=list)
-    """Of the prefixes."""
+    """The distinct prefix lengths, in ascending order."""
 
-    def about(self, name: str) -> Iterator[Acl]:
-        """All rules whose pattern covers the resource."""
+    def matching(self, name: str) -> Iterator[Acl]:
+        """Yield every ACL whose pattern matches the resource name."""
         yield from self.literal.get(name, ())
         if name != WILDCARD:
             yield from self.literal.get(WILDCARD, ())
@@ -59,25 +58,25 @@ class _OfKind:
 
 
 class Rules:
-    """A set of rules, indexed. Does not change: another takes its place."""
+    """An immutable, indexed set of ACLs."""
 
     def __init__(self, acls: Iterable[Acl], *, allow_without: bool) -> None:
-        """*allow_without*: a resource about which there is no rule is open to everybody."""
+        """If *allow_without* is set, a resource that has no ACLs at all is open to every client."""
         self._allow_without = allow_without
-        self._by_kind: dict[Kind, _OfKind] = defaultdict(_OfKind)
+        self._by_kind: dict[Kind, _TypeIndex] = defaultdict(_TypeIndex)
         for acl in acls:
             rules = self._by_kind[acl.kind]
             (rules.literal if acl.pattern is Pattern.LITERAL else rules.prefixed)[acl.name].append(acl)
         for rules in self._by_kind.values():
             rules.lengths = sorted({len(prefix) for prefix in rules.prefixed})
 
-    def decide(self, asked: Asked) -> Verdict:
-        """A rule that denies wins over all that allow."""
+    def decide(self, request: Asked) -> Verdict:
+        """Evaluate a request. A DENY takes precedence over any ALLOW."""
         allowed, any_rule = None, False
-        rules = self._by_kind.get(asked.kind)
-        for acl in rules.about(asked.name) if rules is not None else ():
+        rules = self._by_kind.get(request.kind)
+        for acl in rules.matching(request.name) if rules is not None else ():
             any_rule = True
-            if not _applies(acl, asked):
+            if not _applies(acl, request):
                 continue
             if acl.permission is Permission.DENY:
                 return Verdict(False, acl)
@@ -87,17 +86,17 @@ class Rules:
         return Verdict(self._allow_without and not any_rule, None)
 
     def decide_any(self, principal: str, host: str, operation: Operation, kind: Kind) -> bool:
-        """Whether there may be a resource of the kind with which the operation is allowed.
+        """Return whether the operation may be allowed on at least one resource of this type.
 
-        As Kafka has it, who may do it with a resource that no rule names may do it whatever else is denied.
+        As in Kafka, if it is allowed on a resource that no ACL names, other DENY ACLs are not considered.
         """
-        if self.decide(Asked(principal, host, operation, kind, _UNNAMED)).allowed:
+        if self.decide(Asked(principal, host, operation, kind, _PROBE_NAME)).allowed:
             return True
         allowed: list[Acl] = []
         literal: set[str] = set()
         prefixes: set[str] = set()
-        for acl in self._of(kind):
-            if not _speaks_to(acl, principal, host) or acl.operation not in (Operation.ALL, operation):
+        for acl in self._of_type(kind):
+            if not _matches_client(acl, principal, host) or acl.operation not in (Operation.ALL, operation):
                 continue
             if acl.permission is Permission.ALLOW:
                 allowed.append(acl)
@@ -107,9 +106,9 @@ class Rules:
                 return False
             else:
                 literal.add(acl.name)
-        return any(not _overruled(acl, literal, prefixes) for acl in allowed)
+        return any(not _is_overridden(acl, literal, prefixes) for acl in allowed)
 
-    def _of(self, kind: Kind) -> Iterator[Acl]:
+    def _of_type(self, kind: Kind) -> Iterator[Acl]:
         rules = self._by_kind.get(kind)
         if rules is not None:
             for by_name in (rules.literal, rules.prefixed):
@@ -117,13 +116,13 @@ class Rules:
                     yield from acls
 
 
-def _speaks_to(acl: Acl, principal: str, host: str) -> bool:
+def _matches_client(acl: Acl, principal: str, host: str) -> bool:
     return acl.principal in (principal, EVERYBODY) and (acl.host in (WILDCARD, host) or acl.host in spellings(host))
 
 
 @functools.lru_cache(10_000)
 def spellings(host: str) -> frozenset[str]:
-    """How a rule may write the address: as it is, short, or as Java does (all groups, no zeros in front)."""
+    """Return the forms in which an ACL may name the address: as given, compressed, or Java's uncompressed form."""
     try:
         address = ipaddress.ip_address(host.partition("%")[0])
     except ValueError:
@@ -136,16 +135,16 @@ def spellings(host: str) -> frozenset[str]:
     return frozenset({host, str(address), ":".join(groups)})
 
 
-def _applies(acl: Acl, asked: Asked) -> bool:
-    if not _speaks_to(acl, asked.principal, asked.host):
+def _applies(acl: Acl, request: Asked) -> bool:
+    if not _matches_client(acl, request.principal, request.host):
         return False
-    if acl.operation in (Operation.ALL, asked.operation):
+    if acl.operation in (Operation.ALL, request.operation):
         return True
-    return acl.permission is Permission.ALLOW and acl.operation in _IMPLIED.get(asked.operation, ())
+    return acl.permission is Permission.ALLOW and acl.operation in _IMPLIED.get(request.operation, ())
 
 
-def _overruled(acl: Acl, literal: set[str], prefixes: set[str]) -> bool:
-    """Whether nothing is left of what the rule allows."""
+def _is_overridden(acl: Acl, literal: set[str], prefixes: set[str]) -> bool:
+    """Return whether the denied names and prefixes cover everything that *acl* allows."""
     if acl.pattern is Pattern.LITERAL and acl.name == WILDCARD:
         return False
     if acl.pattern is Pattern.LITERAL and acl.name in literal:

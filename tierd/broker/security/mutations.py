@@ -1,4 +1,4 @@
-"""The quota of what is made and removed: CreateTopics, CreatePartitions and DeleteTopics, counted in partitions."""
+"""The controller_mutation_rate quota (KIP-599), which limits the rate of partition creation and deletion."""
 
 from collections.abc import Callable, Mapping
 from typing import Any, Final
@@ -18,14 +18,14 @@ STRICT_FROM: Final = {
     int(ApiKey.CREATE_PARTITIONS): 3,
     int(ApiKey.METADATA): _NEVER,
 }
-"""Clients of older versions do not know the refusal: they pause instead; so do those who make topics by mentioning
-them."""
-_REFUSED: Final[Fields] = {
+"""The first version of each API that can be rejected with THROTTLING_QUOTA_EXCEEDED. Earlier versions, and automatic
+topic creation, succeed and are throttled afterwards."""
+_THROTTLED: Final[Fields] = {
     "error_code": ErrorCode.THROTTLING_QUOTA_EXCEEDED,
     "error_message": "The throttling quota has been exceeded.",
 }
-_NOT_MADE: Final[Fields] = {
-    **_REFUSED,
+_NOT_CREATED: Final[Fields] = {
+    **_THROTTLED,
     "topic_id": None,
     "num_partitions": -1,
     "replication_factor": -1,
@@ -40,58 +40,66 @@ class Mutations:
         self._default_partitions = default_partitions
 
     def counted(self, table: Mapping[ApiKey, Handler]) -> dict[ApiKey, Handler]:
-        """The handlers of *table* that make or remove something, each behind its count."""
+        """Return the handlers of *table* that create or delete partitions, each wrapped in the quota check."""
         return {
-            ApiKey.CREATE_TOPICS: self._counted(
-                table[ApiKey.CREATE_TOPICS], self._made, "topics", lambda row: {"name": row.name, **_NOT_MADE}
+            ApiKey.CREATE_TOPICS: self._with_quota(
+                table[ApiKey.CREATE_TOPICS],
+                self._count_created,
+                "topics",
+                lambda row: {"name": row.name, **_NOT_CREATED},
             ),
-            ApiKey.CREATE_PARTITIONS: self._counted(
-                table[ApiKey.CREATE_PARTITIONS], self._grown, "results", lambda row: {"name": row.name, **_REFUSED}
+            ApiKey.CREATE_PARTITIONS: self._with_quota(
+                table[ApiKey.CREATE_PARTITIONS],
+                self._count_added,
+                "results",
+                lambda row: {"name": row.name, **_THROTTLED},
             ),
-            ApiKey.DELETE_TOPICS: self._counted(table[ApiKey.DELETE_TOPICS], self._removed, "responses", _not_removed),
-            ApiKey.METADATA: self._mentioned(table[ApiKey.METADATA]),
+            ApiKey.DELETE_TOPICS: self._with_quota(
+                table[ApiKey.DELETE_TOPICS], self._count_deleted, "responses", _not_deleted
+            ),
+            ApiKey.METADATA: self._with_auto_create_quota(table[ApiKey.METADATA]),
         }
 
-    def _counted(
-        self, handler: Handler, partitions: Callable[[Any], int], rows: str, refused: Callable[[Any], Fields]
+    def _with_quota(
+        self, handler: Handler, partitions: Callable[[Any], int], rows: str, to_error: Callable[[Any], Fields]
     ) -> Handler:
         async def counted(header: RequestHeader, request: Any) -> Answer:
             if not self._quotas.any or getattr(request, "validate_only", False):
-                answer: Answer = await handler(header, request)
-                return answer
+                response: Answer = await handler(header, request)
+                return response
             field = "topics" if hasattr(request, "topics") else "topic_names"
             strict = header.version >= STRICT_FROM[header.api_key]
-            allowed, not_now = await split(
+            allowed, throttled = await split(
                 getattr(request, field),
                 lambda row: self._quotas.take(partitions(row), header.session, header.client_id, strict=strict),
             )
-            answer = await handler(header, changed(request, **{field: tuple(allowed)}))
-            return {**answer, rows: [*answer[rows], *map(refused, not_now)]}
+            response = await handler(header, changed(request, **{field: tuple(allowed)}))
+            return {**response, rows: [*response[rows], *map(to_error, throttled)]}
 
         return counted
 
-    def _mentioned(self, handler: Handler) -> Handler:
-        """Metadata: what it has made is counted afterwards."""
+    def _with_auto_create_quota(self, handler: Handler) -> Handler:
+        """Charge the topics that a Metadata request created, after the fact."""
 
         async def counted(header: RequestHeader, request: Any) -> Answer:
             limited = self._quotas.any and request.topics
             absent = {row.name for row in request.topics if self._partitions.topic(row.name) is None} if limited else ()
-            answer: Answer = await handler(header, request)
-            for row in answer["topics"] if absent else ():
+            response: Answer = await handler(header, request)
+            for row in response["topics"] if absent else ():
                 if row["name"] in absent and not row["error_code"]:
                     self._quotas.take(len(row["partitions"]), header.session, header.client_id, strict=False)
-            return answer
+            return response
 
         return counted
 
-    def _made(self, row: Any) -> int:
+    def _count_created(self, row: Any) -> int:
         return len(row.assignments) or (self._default_partitions if row.num_partitions < 0 else row.num_partitions)
 
-    def _grown(self, row: Any) -> int:
+    def _count_added(self, row: Any) -> int:
         topic = self._partitions.topic(row.name)
         return 0 if topic is None else max(row.count - topic.row.partitions, 0)
 
-    def _removed(self, row: Any) -> int:
+    def _count_deleted(self, row: Any) -> int:
         topic_id = getattr(row, "topic_id", None)
         if topic_id is not None:
             topic = self._partitions.topic_by_id(Uuid(topic_id.bytes))
@@ -100,5 +108,5 @@ class Mutations:
         return 0 if topic is None else topic.row.partitions
 
 
-def _not_removed(row: Any) -> Fields:
-    return {"name": getattr(row, "name", row), "topic_id": getattr(row, "topic_id", None), **_REFUSED}
+def _not_deleted(row: Any) -> Fields:
+    return {"name": getattr(row, "name", row), "topic_id": getattr(row, "topic_id", None), **_THROTTLED}

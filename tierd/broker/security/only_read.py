@@ -1,7 +1,7 @@
-"""An archive is only read: what would change a topic or write to one is refused, as if nobody had the right to it.
+"""Read-only mode: requests that would write to or alter a topic get authorization errors.
 
-The guards of access rules do it, for they know how each API says so. Groups, users, access rules and quotas are this
-broker's own, and may be changed.
+This reuses the authorization checks, which know each API's error format. Groups, users, ACLs and quotas belong to this
+broker and can still be changed.
 """
 
 from collections.abc import Mapping
@@ -16,7 +16,7 @@ from tierd.broker.security.matcher import Rules, Verdict
 from tierd.wire.api import ApiKey
 from tierd.wire.header import RequestHeader
 
-_GUARDED: Final = frozenset(
+_CHECKED_APIS: Final = frozenset(
     {
         ApiKey.METADATA,
         ApiKey.DESCRIBE_TOPIC_PARTITIONS,
@@ -37,7 +37,7 @@ _GUARDED: Final = frozenset(
         ApiKey.ELECT_LEADERS,
     }
 )
-_CHANGES: Final = frozenset(
+_MODIFYING: Final = frozenset(
     {
         Operation.WRITE,
         Operation.CREATE,
@@ -49,29 +49,29 @@ _CHANGES: Final = frozenset(
 )
 
 
-def only_read(table: Mapping[ApiKey, Handler], guards: Mapping[ApiKey, Guard]) -> dict[ApiKey, Handler]:
-    """The table with a guard before each handler that changes or shows what may be done with a topic."""
+def only_read(table: Mapping[ApiKey, Handler], checks: Mapping[ApiKey, Guard]) -> dict[ApiKey, Handler]:
+    """Wrap the handlers that modify topics or report authorized operations, so that they deny all changes."""
 
-    def guard(key: ApiKey) -> Handler:
-        keeper, handler = guards[key], table[key]
+    def wrap(key: ApiKey) -> Handler:
+        check, handler = checks[key], table[key]
 
-        async def watched(header: RequestHeader, request: Any) -> Any:
-            asking = Asking(header, _Readers(header), _unheard)
-            return await keeper(asking, request, lambda left: handler(header, left))
+        async def handle(header: RequestHeader, request: Any) -> Any:
+            auth = Asking(header, _ReadOnlyPermissions(header), _ignore_denial)
+            return await check(auth, request, lambda permitted: handler(header, permitted))
 
-        return watched
+        return handle
 
-    return {key: guard(key) if key in _GUARDED else handler for key, handler in table.items()}
+    return {key: wrap(key) if key in _CHECKED_APIS else handler for key, handler in table.items()}
 
 
-class _Readers(Rights):
-    """What anybody may do, as far as the archive is concerned."""
+class _ReadOnlyPermissions(Rights):
+    """Allows every client to read everything and to modify groups only."""
 
     def __init__(self, header: RequestHeader) -> None:
-        super().__init__(_NO_RULES, header.session, everything=False)
+        super().__init__(_NO_RULES, header.session, is_super_user=False)
 
     def verdict(self, operation: Operation, kind: Kind, name: str) -> Verdict:
-        return Verdict(kind is Kind.GROUP or operation not in _CHANGES, None)
+        return Verdict(kind is Kind.GROUP or operation not in _MODIFYING, None)
 
     def may_any(self, operation: Operation, kind: Kind) -> bool:
         return self.verdict(operation, kind, "").allowed
@@ -80,5 +80,5 @@ class _Readers(Rights):
 _NO_RULES: Final = Rules((), allow_without=True)
 
 
-def _unheard(denied: Denied) -> None:
-    """It is no matter of rights: nobody has to know of it."""
+def _ignore_denial(denied: Denied) -> None:
+    """Do not audit or count the denial, since it is not caused by an ACL."""

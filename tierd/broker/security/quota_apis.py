@@ -1,10 +1,10 @@
-"""DescribeClientQuotas and AlterClientQuotas."""
+"""Handlers for DescribeClientQuotas and AlterClientQuotas."""
 
 import logging
 from typing import Any, Final
 
 from tierd.base.errors import DiskFull, TierdError
-from tierd.broker.dispatch import ControlHandler
+from tierd.broker.handler_types import ControlHandler
 from tierd.broker.security.quota_entities import CLIENT_ID, USER, Entity, entity_problem, value_problem
 from tierd.broker.security.quotas import Change, Quotas, TooManyQuotas
 from tierd.wire.api import ApiKey
@@ -16,17 +16,17 @@ log = logging.getLogger(__name__)
 Fields = dict[str, object]
 _EXACT, _DEFAULT, _ANY = range(3)
 _TYPES: Final = (USER, CLIENT_ID, "ip")
-"""Kafka has limits of addresses too; here there are none, which may be asked."""
+"""tierd has no IP quotas, but accepts "ip" in filters because Kafka does."""
 
 
 class _BadFilter(TierdError):
-    def __init__(self, code: ErrorCode, why: str) -> None:
-        super().__init__(why)
+    def __init__(self, code: ErrorCode, reason: str) -> None:
+        super().__init__(reason)
         self.code = code
 
 
 class QuotaApis:
-    """One method per API."""
+    """Each method takes a decoded request and returns the fields of its response."""
 
     def __init__(self, quotas: Quotas) -> None:
         self._quotas = quotas
@@ -36,7 +36,7 @@ class QuotaApis:
 
     async def describe(self, header: RequestHeader, request: Any) -> Fields:
         try:
-            wanted = _filter(request)
+            conditions = _parse_filter(request)
         except _BadFilter as error:
             return {"error_code": error.code, "error_message": str(error), "entries": None}
         entries = [
@@ -45,21 +45,21 @@ class QuotaApis:
                 "values": [{"key": key, "value": value} for key, value in sorted(values.items())],
             }
             for entity, values in self._quotas.limits.items()
-            if _matches(dict(entity), wanted, strict=request.strict)
+            if _matches(dict(entity), conditions, strict=request.strict)
         ]
         return {"error_code": ErrorCode.NONE, "error_message": None, "entries": entries}
 
     async def alter(self, header: RequestHeader, request: Any) -> Fields:
-        """All that is right is done, or nothing where it cannot be kept; what is wrong is said of each."""
+        """Apply the valid entries atomically, and report an error for each invalid one."""
         rows: list[tuple[Any, str | None]] = []
         changes: list[Change] = []
         seen: set[Entity] = set()
         for entry in request.entries:
             entity = _entity(entry)
-            why = "Ignoring duplicate entity" if entity in seen else _problem(entity, entry)
+            reason = "Ignoring duplicate entity" if entity in seen else _validate_entry(entity, entry)
             seen.add(entity)
-            rows.append((entry, why))
-            if why is None:
+            rows.append((entry, reason))
+            if reason is None:
                 changes.append((entity, {op.key: None if op.remove else op.value for op in entry.ops}))
         code, message = ErrorCode.NONE, None
         try:
@@ -68,42 +68,49 @@ class QuotaApis:
         except TooManyQuotas as error:
             code, message = ErrorCode.POLICY_VIOLATION, str(error)
         except (DiskFull, OSError) as error:
-            log.error("quotas not changed", extra={"why": str(error)})
+            log.error("cannot alter quotas", extra={"why": str(error)})
             code, message = ErrorCode.KAFKA_STORAGE_ERROR, str(error)
         return {
             "entries": [
-                _answered(entry, code, message) if why is None else _answered(entry, ErrorCode.INVALID_REQUEST, why)
-                for entry, why in rows
+                _entry_result(entry, code, message)
+                if reason is None
+                else _entry_result(entry, ErrorCode.INVALID_REQUEST, reason)
+                for entry, reason in rows
             ]
         }
 
 
-def _filter(request: Any) -> dict[str, tuple[int, str | None]]:
-    """By type, how it is to match and what. Raises _BadFilter."""
-    wanted: dict[str, tuple[int, str | None]] = {}
+def _parse_filter(request: Any) -> dict[str, tuple[int, str | None]]:
+    """Return the (match type, name) of each entity type in the filter. Raise _BadFilter if it is invalid."""
+    conditions: dict[str, tuple[int, str | None]] = {}
     for row in request.components:
-        kind, how, match = row.entity_type, row.match_type, row.match
+        kind, match_kind, match = row.entity_type, row.match_type, row.match
         if kind not in _TYPES:
             code = ErrorCode.UNSUPPORTED_VERSION if kind else ErrorCode.INVALID_REQUEST
             raise _BadFilter(code, f"Unsupported entity type {kind}" if kind else "Invalid empty entity type.")
-        if kind in wanted:
-            why = f"Entity type {kind} cannot appear more than once in the filter."
-            raise _BadFilter(ErrorCode.INVALID_REQUEST, why)
-        if how not in (_EXACT, _DEFAULT, _ANY):
-            raise _BadFilter(ErrorCode.INVALID_REQUEST, f"Unknown match type {how}")
-        if (match is None) is (how == _EXACT):
-            raise _BadFilter(ErrorCode.INVALID_REQUEST, "Only an exact match has a string to match, and it needs one.")
-        wanted[kind] = how, match
-    if "ip" in wanted and len(wanted) > 1:
-        why = "IP filter component should not be used with user or clientId filter component."
-        raise _BadFilter(ErrorCode.INVALID_REQUEST, f"Invalid entity filter component combination. {why}")
-    return wanted
+        if kind in conditions:
+            reason = f"Entity type {kind} cannot appear more than once in the filter."
+            raise _BadFilter(ErrorCode.INVALID_REQUEST, reason)
+        if match_kind not in (_EXACT, _DEFAULT, _ANY):
+            raise _BadFilter(ErrorCode.INVALID_REQUEST, f"Unknown match type {match_kind}")
+        if (match is None) is (match_kind == _EXACT):
+            raise _BadFilter(
+                ErrorCode.INVALID_REQUEST, "A match string is required for an exact match and is not allowed otherwise."
+            )
+        conditions[kind] = match_kind, match
+    if "ip" in conditions and len(conditions) > 1:
+        reason = "IP filter component should not be used with user or clientId filter component."
+        raise _BadFilter(ErrorCode.INVALID_REQUEST, f"Invalid entity filter component combination. {reason}")
+    return conditions
 
 
-def _matches(entity: dict[str, str | None], wanted: dict[str, tuple[int, str | None]], *, strict: bool) -> bool:
-    if strict and len(entity) != len(wanted):
+def _matches(entity: dict[str, str | None], conditions: dict[str, tuple[int, str | None]], *, strict: bool) -> bool:
+    if strict and len(entity) != len(conditions):
         return False
-    return all(kind in entity and (how == _ANY or entity[kind] == match) for kind, (how, match) in wanted.items())
+    return all(
+        kind in entity and (match_kind == _ANY or entity[kind] == match)
+        for kind, (match_kind, match) in conditions.items()
+    )
 
 
 def _entity(entry: Any) -> Entity:
@@ -111,15 +118,15 @@ def _entity(entry: Any) -> Entity:
     return tuple(sorted(rows, key=lambda row: (row[0], row[1] or "")))
 
 
-def _problem(entity: Entity, entry: Any) -> str | None:
+def _validate_entry(entity: Entity, entry: Any) -> str | None:
     keys = [op.key for op in entry.ops]
     if len(set(keys)) != len(keys):
         return "Duplicate quota key"
     return entity_problem(entity) or next(
-        (why for op in entry.ops if not op.remove and (why := value_problem(op.key, op.value))), None
+        (reason for op in entry.ops if not op.remove and (reason := value_problem(op.key, op.value))), None
     )
 
 
-def _answered(entry: Any, code: ErrorCode, message: str | None) -> Fields:
+def _entry_result(entry: Any, code: ErrorCode, message: str | None) -> Fields:
     entity = [{"entity_type": row.entity_type, "entity_name": row.entity_name} for row in entry.entity]
     return {"error_code": code, "error_message": message, "entity": entity}

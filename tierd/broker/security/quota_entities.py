@@ -1,4 +1,4 @@
-"""Whose limits there are: users, client ids, pairs of both, and the defaults of each; which of them counts for whom."""
+"""Quota entities (users, client ids, pairs of both, and their defaults) and the precedence among them."""
 
 import json
 from collections.abc import Mapping
@@ -11,21 +11,20 @@ CLIENT_ID: Final = "client-id"
 
 
 class Key(StrEnum):
-    """What is limited. Kafka's names, also in the registry."""
+    """The quota types. The values are Kafka's names, and are stored in the registry."""
 
     PRODUCED = "producer_byte_rate"
-    """Bytes in a second."""
     FETCHED = "consumer_byte_rate"
     REQUESTS = "request_percentage"
-    """Of the time of one thread."""
+    """Percentage of one thread's time."""
     MUTATIONS = "controller_mutation_rate"
-    """Partitions made or removed in a second."""
+    """Partitions created or deleted per second."""
 
 
-_WHOLE_NUMBERS: Final = frozenset({Key.PRODUCED, Key.FETCHED})
+_INTEGER_KEYS: Final = frozenset({Key.PRODUCED, Key.FETCHED})
 
 Entity = tuple[tuple[str, str | None], ...]
-"""(type, name) by type; the name None stands for all who have no limit of their own."""
+"""(entity type, name) pairs sorted by type. A name of None is the default entity of that type."""
 Limits = Mapping[Entity, Mapping[str, float]]
 
 
@@ -38,7 +37,7 @@ def entity_of(text: str) -> Entity:
 
 
 def entity_problem(entity: Entity) -> str | None:
-    """Why there can be no limit for it, in Kafka's words."""
+    """Return Kafka's error message if the entity is invalid, otherwise None."""
     types = [kind for kind, _ in entity]
     if not types:
         return "Invalid empty client quota entity"
@@ -59,22 +58,22 @@ def value_problem(key: str, value: float) -> str | None:
         return f"Quota {key} must be greater than 0"
     if value > 2**63 - 1:
         return f"Proposed value for {key} is too large for a LONG."
-    if key in _WHOLE_NUMBERS and value % 1.0 > 1e-6:
+    if key in _INTEGER_KEYS and value % 1.0 > 1e-6:
         return f"{key} cannot be a fractional value."
     return None
 
 
 @dataclass(frozen=True, slots=True)
 class Limit:
-    """What counts for a client. Who share *whose* share the limit."""
+    """The quota that applies to a client. Clients with the same *scope* share it."""
 
     per_s: float
     whose: tuple[str | None, str | None]
-    """User and client id; None: whichever."""
+    """The (user, client id) whose usage is measured together. None matches any."""
 
 
 def limit_of(limits: Limits, key: Key, user: str, client_id: str) -> Limit | None:
-    """The most special one: of the pair, of the user, of the client id, each before its defaults."""
+    """Return the most specific quota that applies to the client, in Kafka's order of precedence."""
     both = user, client_id
     order: tuple[tuple[Entity, tuple[str | None, str | None]], ...] = (
         (((CLIENT_ID, client_id), (USER, user)), both),
@@ -86,8 +85,8 @@ def limit_of(limits: Limits, key: Key, user: str, client_id: str) -> Limit | Non
         (((CLIENT_ID, client_id),), (None, client_id)),
         (((CLIENT_ID, None),), (None, client_id)),
     )
-    for entity, whose in order:
-        found = limits.get(entity, {}).get(key)
-        if found is not None:
-            return Limit(found, whose)
+    for entity, scope in order:
+        per_s = limits.get(entity, {}).get(key)
+        if per_s is not None:
+            return Limit(per_s, scope)
     return None

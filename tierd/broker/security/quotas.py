@@ -1,4 +1,4 @@
-"""Limits in force, kept in the registry, and how much of them each client has used. Loop thread only."""
+"""The client quota manager: stores quotas in the registry, tracks usage and computes throttle times."""
 
 import asyncio
 from collections.abc import Iterable, Mapping
@@ -13,38 +13,38 @@ from tierd.broker.security.quota_entities import Entity, Key, Limit, Limits, ent
 from tierd.broker.security.windows import Bucket, Windows
 
 MOST_ENTITIES: Final = 20_000
-_MOST_CLIENTS: Final = 10_000
-"""Of whom is remembered what they have used, and which limit counts for them."""
+_MAX_CLIENTS: Final = 10_000
+"""Maximum number of clients whose usage and resolved quotas are kept."""
 
-_Asked = tuple[Key, str, str]
-"""What of, user, client id."""
+_LookupKey = tuple[Key, str, str]
+"""(quota type, user, client id)"""
 Change = tuple[Entity, Mapping[str, float | None]]
-"""New values by key; None: none any more."""
+"""New quota values for an entity, by key. None removes a quota."""
 
 
 class TooManyQuotas(TierdError):
-    """There is no room for more limits."""
+    """The change would exceed `MAX_ENTITIES`."""
 
 
 class Quotas:
-    """What is changed is durable before it counts, and counts before the change returns."""
+    """A change is durable before it takes effect, and in effect before the call returns. Event loop thread only."""
 
     def __init__(self, registry: Registry, clock: Clock, *, windows: int, window_s: int) -> None:
         self._registry = registry
         self._clock = clock
-        self._number, self._window_ms = windows, window_s * 1000
+        self._window_count, self._window_ms = windows, window_s * 1000
         self._changing = asyncio.Lock()
         self._ongoing = Ongoing()
-        self._known: dict[_Asked, tuple[Limit | None, Windows | None]] = {}
-        self._used: dict[tuple[Key, str | None, str | None], Windows] = {}
+        self._resolved: dict[_LookupKey, tuple[Limit | None, Windows | None]] = {}
+        self._rates: dict[tuple[Key, str | None, str | None], Windows] = {}
         self._buckets: dict[tuple[str | None, str | None], Bucket] = {}
         limits: dict[Entity, dict[str, float]] = {}
         for text, key, value in registry.quotas():
             limits.setdefault(entity_of(text), {})[key] = value
-        self._put(limits)
+        self._install(limits)
 
     async def change(self, changes: Iterable[Change]) -> None:
-        """All or nothing. Raises TooManyQuotas, DiskFull, OSError."""
+        """Apply the changes atomically. May raise TooManyQuotas, DiskFull or OSError."""
         await self._ongoing.whole(self._change(list(changes)))
 
     async def _change(self, changes: list[Change]) -> None:
@@ -52,101 +52,103 @@ class Quotas:
             limits = {entity: dict(values) for entity, values in self.limits.items()}
             added, removed = [], []
             for entity, values in changes:
-                own = limits.setdefault(entity, {})
+                entity_limits = limits.setdefault(entity, {})
                 for key, value in values.items():
                     if value is None:
-                        own.pop(key, None)
+                        entity_limits.pop(key, None)
                         removed.append((text_of(entity), key))
                     else:
-                        own[key] = value
+                        entity_limits[key] = value
                         added.append((text_of(entity), key, value))
             limits = {entity: values for entity, values in limits.items() if values}
             if len(limits) > MOST_ENTITIES:
-                raise TooManyQuotas(f"there may be quotas of {MOST_ENTITIES} users and client ids at most")
+                raise TooManyQuotas(
+                    f"the broker is limited to {MOST_ENTITIES} quota entities; delete unused ones or use defaults"
+                )
             await asyncio.to_thread(self._registry.change_quotas, added, removed)
-            self._put(limits)
+            self._install(limits)
 
-    def _put(self, limits: Limits) -> None:
+    def _install(self, limits: Limits) -> None:
         self.limits = limits
         self.any = bool(limits)
-        """Without any limit nobody is looked at."""
-        self._in_force = frozenset(key for values in limits.values() for key in values)
-        self._known.clear()
+        """Whether any quota is set. If not, requests are not measured."""
+        self._active_keys = frozenset(key for values in limits.values() for key in values)
+        self._resolved.clear()
 
     async def close(self) -> None:
-        """Finish what is under way."""
+        """Wait for changes in progress."""
         await self._ongoing.settle()
 
     def used(self, key: Key, amount: float, session: Session, client_id: str | None) -> int:
-        """Note that a client has used so much more of *key*; how long it is to pause, in ms."""
-        held = self._held(key, session, client_id)
-        if held is None:
+        """Record that a client used *amount*, and return its throttle time in milliseconds."""
+        tracked = self._limit_and_rate(key, session, client_id)
+        if tracked is None:
             return 0
-        limit, windows = held
-        pause_ms = windows.add(amount, limit.per_s, self._clock.monotonic_ms())
-        return min(pause_ms, self._window_ms) if key is Key.REQUESTS else pause_ms
+        limit, windows = tracked
+        throttle_ms = windows.add(amount, limit.per_s, self._clock.monotonic_ms())
+        return min(throttle_ms, self._window_ms) if key is Key.REQUESTS else throttle_ms
 
     def owed_ms(self, key: Key, session: Session, client_id: str | None) -> int:
-        """How long a client still has to pause for what it has used of *key*; never longer than its windows."""
-        held = self._held(key, session, client_id)
-        if held is None:
+        """Return the client's remaining throttle time for past usage, capped at the length of the quota windows."""
+        tracked = self._limit_and_rate(key, session, client_id)
+        if tracked is None:
             return 0
-        limit, windows = held
-        longest_ms = self._window_ms if key is Key.REQUESTS else round(self._span_s * 1000)
-        return min(windows.owed_ms(limit.per_s, self._clock.monotonic_ms()), longest_ms)
+        limit, windows = tracked
+        max_ms = self._window_ms if key is Key.REQUESTS else round(self._span_s * 1000)
+        return min(windows.owed_ms(limit.per_s, self._clock.monotonic_ms()), max_ms)
 
     def most(self, key: Key, session: Session, client_id: str | None) -> int | None:
-        """How much at once is no more than the windows together allow; None: there is no limit."""
+        """Return the largest amount that fits in the quota windows at once, or None if there is no quota."""
         limit = self._limit(key, session, client_id)
         return None if limit is None else max(int(limit.per_s * self._span_s), 1)
 
     def take(self, amount: float, session: Session, client_id: str | None, *, strict: bool) -> bool:
-        """Note mutations, by a token bucket. *strict*: False while there is a debt; then nothing is noted."""
+        """Charge partition mutations to the token bucket. If *strict* and it is in debt, return False instead."""
         limit = self._limit(Key.MUTATIONS, session, client_id)
         if limit is None:
             return True
         now_ms = self._clock.monotonic_ms()
-        full = limit.per_s * self._number * self._window_ms / 1000
+        full = limit.per_s * self._window_count * self._window_ms / 1000
         bucket = self._buckets.get(limit.whose)
         if bucket is None:
-            if len(self._buckets) >= _MOST_CLIENTS:
+            if len(self._buckets) >= _MAX_CLIENTS:
                 self._buckets.pop(next(iter(self._buckets)))
             bucket = self._buckets[limit.whose] = Bucket(full, now_ms)
         return bucket.take(amount, limit.per_s, full, now_ms, strict=strict)
 
     def debt_ms(self, session: Session, client_id: str | None) -> int:
-        """How long mutations must pause already."""
+        """Return how long the client's mutation token bucket remains in debt."""
         limit = self._limit(Key.MUTATIONS, session, client_id)
         bucket = None if limit is None else self._buckets.get(limit.whose)
         return 0 if limit is None or bucket is None else bucket.debt_ms(limit.per_s, self._clock.monotonic_ms())
 
     @property
     def _span_s(self) -> float:
-        return max(self._number - 1, 1) * self._window_ms / 1000
+        return max(self._window_count - 1, 1) * self._window_ms / 1000
 
     def _limit(self, key: Key, session: Session, client_id: str | None) -> Limit | None:
-        asked = key, session.principal.name, client_id or ""
-        return (self._known.get(asked) or self._learn(asked))[0]
+        lookup = key, session.principal.name, client_id or ""
+        return (self._resolved.get(lookup) or self._resolve(lookup))[0]
 
-    def _held(self, key: Key, session: Session, client_id: str | None) -> "tuple[Limit, Windows] | None":
-        """What a client is held to for *key*; None: there is no limit."""
-        if key not in self._in_force:
+    def _limit_and_rate(self, key: Key, session: Session, client_id: str | None) -> "tuple[Limit, Windows] | None":
+        """Return the client's quota and its measured rate, or None if there is no quota."""
+        if key not in self._active_keys:
             return None
-        asked = key, session.principal.name, client_id or ""
-        limit, windows = self._known.get(asked) or self._learn(asked)
+        lookup = key, session.principal.name, client_id or ""
+        limit, windows = self._resolved.get(lookup) or self._resolve(lookup)
         return None if limit is None or windows is None else (limit, windows)
 
-    def _learn(self, asked: _Asked) -> "tuple[Limit | None, Windows | None]":
-        if len(self._known) >= _MOST_CLIENTS:
-            self._known.clear()
-        limit = limit_of(self.limits, *asked)
-        found = self._known[asked] = limit, None if limit is None else self._of(asked[0], limit)
-        return found
+    def _resolve(self, lookup: _LookupKey) -> "tuple[Limit | None, Windows | None]":
+        if len(self._resolved) >= _MAX_CLIENTS:
+            self._resolved.clear()
+        limit = limit_of(self.limits, *lookup)
+        entry = self._resolved[lookup] = limit, None if limit is None else self._rate_of(lookup[0], limit)
+        return entry
 
-    def _of(self, key: Key, limit: Limit) -> Windows:
-        place = key, *limit.whose
-        found = self._used.pop(place, None) or Windows(self._number, self._window_ms)
-        self._used[place] = found  # Behind all others: those in front were not asked for since longest.
-        if len(self._used) > _MOST_CLIENTS:
-            self._used.pop(next(iter(self._used)))
-        return found
+    def _rate_of(self, key: Key, limit: Limit) -> Windows:
+        scope = key, *limit.whose
+        rate = self._rates.pop(scope, None) or Windows(self._window_count, self._window_ms)
+        self._rates[scope] = rate  # reinsert to keep the dict in least recently used order
+        if len(self._rates) > _MAX_CLIENTS:
+            self._rates.pop(next(iter(self._rates)))
+        return rate

@@ -1,8 +1,8 @@
-"""Quotas at work: what each request uses, the pause that its answer names, and that its connection keeps.
+"""Quota enforcement: measures each request, sets `throttle_time_ms` in the response and mutes the connection.
 
-As in Kafka since 2.0 the answer goes out at once and says `throttle_time_ms`; until then nothing more is read from the
-connection. Unlike in Kafka, a Fetch that is too much is still answered with its records: they were read already; and
-who comes anew before its pause is over waits for the rest of it: a pause is the client's, not the connection's.
+As in Kafka since 2.0, the response is sent at once and nothing is read from the connection during the throttle time.
+Unlike in Kafka, a throttled Fetch still returns its records, since they have been read already, and a client that
+reconnects waits out the rest of its throttle time.
 """
 
 import asyncio
@@ -29,7 +29,7 @@ from tierd.wire.schema import shapes
 _I32: Final = struct.Struct(">i")
 _LIMITS: Final = struct.Struct(">ii")  # Fetch: min bytes, max bytes
 _PRODUCE, _FETCH, _API_VERSIONS = int(ApiKey.PRODUCE), int(ApiKey.FETCH), int(ApiKey.API_VERSIONS)
-_LIMITED: Final = {_PRODUCE: Key.PRODUCED, _FETCH: Key.FETCHED}
+_BYTE_QUOTAS: Final = {_PRODUCE: Key.PRODUCED, _FETCH: Key.FETCHED}
 _BITS: Final = {Key.PRODUCED: 1, Key.FETCHED: 2, Key.REQUESTS: 4}
 _FETCH_WITHOUT_REPLICA = 15
 _ERROR_BYTES: Final = 2
@@ -37,7 +37,7 @@ _PERCENT_OF_A_SECOND: Final = 100.0
 
 
 class Throttle:
-    """Stands before `Dispatch` (`connection.Serve`); costs one look where there are no quotas."""
+    """Wraps the request dispatcher. Without quotas or low disk space, it passes requests straight through."""
 
     def __init__(self, serve: Serve, quotas: Quotas, counters: Counters, slow: SlowDisks) -> None:
         self._serve = serve
@@ -51,28 +51,28 @@ class Throttle:
         header, position = parse_request_header(frame, connection.session)
         if (owed_ms := self._owed_ms(header, connection)) > 0:
             connection.hold_frame()
-            return self._later(owed_ms, frame, connection)
+            return self._serve_later(owed_ms, frame, connection)
         if header.api_key == _FETCH and not frame.readonly and is_served(_FETCH, header.version):
-            self._narrow(header, frame, position)
+            self._cap_fetch_size(header, frame, position)
         used = _Used(header, connection, len(frame), self._debt_ms(header))
-        begun = perf_counter()
+        started_s = perf_counter()
         answer = self._serve(frame, connection)
-        used.time_s = perf_counter() - begun
+        used.time_s = perf_counter() - started_s
         used.slow_ms = self._slow.due_ms()
         if answer is None or isinstance(answer, (bytes, list)):
-            return self._answered(used, answer)
-        return _Timed(answer, used, self._answered)
+            return self._finish(used, answer)
+        return _Timed(answer, used, self._finish)
 
     def _owed_ms(self, header: RequestHeader, connection: Connection) -> int:
-        """What is left of the pause that this client was told on another connection; asked once for each quota."""
-        key = _LIMITED.get(header.api_key, Key.REQUESTS)
+        """Return the throttle time left over from the client's other connections. Checked once per quota type."""
+        key = _BYTE_QUOTAS.get(header.api_key, Key.REQUESTS)
         bit = _BITS[key]
         if connection.swept.held_to & bit or header.api_key == _API_VERSIONS:
             return 0
         connection.swept.held_to |= bit
         return self._quotas.owed_ms(key, header.session, header.client_id)
 
-    async def _later(self, owed_ms: int, frame: memoryview, connection: Connection) -> Reply | None:
+    async def _serve_later(self, owed_ms: int, frame: memoryview, connection: Connection) -> Reply | None:
         self._counters.throttled += 1
         self._counters.throttled_ms += owed_ms
         await asyncio.sleep(owed_ms / 1000)
@@ -80,40 +80,41 @@ class Throttle:
         return await answer if asyncio.iscoroutine(answer) else answer
 
     def _debt_ms(self, header: RequestHeader) -> int:
-        """How long nothing more may be made or removed, before the request that asks for it."""
+        """Return the mutation quota debt if this API can create or delete partitions."""
         return self._quotas.debt_ms(header.session, header.client_id) if header.api_key in STRICT_FROM else 0
 
-    def _narrow(self, header: RequestHeader, frame: memoryview, position: int) -> None:
-        """Let a Fetch take no more at once than its windows allow together, or its pause would outlast its client."""
-        most = self._quotas.most(Key.FETCHED, header.session, header.client_id)
-        at = position + (4 if header.version >= _FETCH_WITHOUT_REPLICA else 8)
-        if most is None or at + _LIMITS.size > len(frame):
+    def _cap_fetch_size(self, header: RequestHeader, frame: memoryview, position: int) -> None:
+        """Cap a Fetch's max bytes in place to what the quota windows allow, or the throttle would time the client
+        out."""
+        quota_bytes = self._quotas.most(Key.FETCHED, header.session, header.client_id)
+        offset = position + (4 if header.version >= _FETCH_WITHOUT_REPLICA else 8)
+        if quota_bytes is None or offset + _LIMITS.size > len(frame):
             return
-        least_bytes, most_bytes = _LIMITS.unpack_from(frame, at)
-        if most_bytes > most:
-            _LIMITS.pack_into(frame, at, min(least_bytes, most), most)
+        min_bytes, max_bytes = _LIMITS.unpack_from(frame, offset)
+        if max_bytes > quota_bytes:
+            _LIMITS.pack_into(frame, offset, min(min_bytes, quota_bytes), quota_bytes)
 
-    def _answered(self, used: "_Used", reply: Reply | None) -> Reply | None:
+    def _finish(self, used: "_Used", reply: Reply | None) -> Reply | None:
         header = used.header
-        key, who = header.api_key, (header.session, header.client_id)
-        pause_ms = 0
+        key, client = header.api_key, (header.session, header.client_id)
+        throttle_ms = 0
         if key == _PRODUCE:
-            pause_ms = max(used.slow_ms, self._quotas.used(Key.PRODUCED, used.received_bytes, *who))
+            throttle_ms = max(used.slow_ms, self._quotas.used(Key.PRODUCED, used.received_bytes, *client))
         elif key == _FETCH and reply is not None:
-            pause_ms = self._quotas.used(Key.FETCHED, _size_bytes(reply), *who)
+            throttle_ms = self._quotas.used(Key.FETCHED, _size_bytes(reply), *client)
         elif key in STRICT_FROM:
-            pause_ms = self._pause_of_mutations(used)
+            throttle_ms = self._mutation_throttle_ms(used)
         if key != _API_VERSIONS:
-            pause_ms = max(pause_ms, self._quotas.used(Key.REQUESTS, used.time_s * _PERCENT_OF_A_SECOND, *who))
-        if pause_ms == 0:
+            throttle_ms = max(throttle_ms, self._quotas.used(Key.REQUESTS, used.time_s * _PERCENT_OF_A_SECOND, *client))
+        if throttle_ms == 0:
             return reply
         self._counters.throttled += 1
-        self._counters.throttled_ms += pause_ms
-        used.connection.pause(pause_ms / 1000)
-        return reply if reply is None else told(key, header.version, reply, pause_ms)
+        self._counters.throttled_ms += throttle_ms
+        used.connection.pause(throttle_ms / 1000)
+        return reply if reply is None else _with_throttle_time(key, header.version, reply, throttle_ms)
 
-    def _pause_of_mutations(self, used: "_Used") -> int:
-        """Of who was refused, who made too much at once, or who made anything by mentioning it."""
+    def _mutation_throttle_ms(self, used: "_Used") -> int:
+        """Return the debt that rejected a strict request, or else the debt after it; for Metadata, only if it grew."""
         header = used.header
         if header.version >= STRICT_FROM[header.api_key]:
             return used.debt_ms
@@ -123,7 +124,7 @@ class Throttle:
 
 @dataclass(slots=True)
 class _Used:
-    """What a request has used so far."""
+    """The resources that one request has used so far."""
 
     header: RequestHeader
     connection: Connection
@@ -131,11 +132,11 @@ class _Used:
     debt_ms: int
     time_s: float = 0.0
     slow_ms: int = 0
-    """What the disks that it wrote to ask for."""
+    """The throttle time imposed because a disk that it wrote to is low on space."""
 
 
 class _Timed(Coroutine[Any, Any, Reply | None]):
-    """An answer that is waited for; its own steps count as time, the waiting between them does not."""
+    """Wraps a handler coroutine and measures the time that it runs, excluding the time that it is suspended."""
 
     __slots__ = ("_answer", "_done", "_used")
 
@@ -158,11 +159,11 @@ class _Timed(Coroutine[Any, Any, Reply | None]):
 
     @property
     def cr_await(self) -> Coroutine[Any, Any, Reply | None]:
-        """What it waits for, as a coroutine says it."""
+        """The wrapped coroutine, under the attribute that code inspecting a chain of coroutines follows."""
         return self._answer
 
     def __await__(self) -> Generator[Any, Any, Reply | None]:
-        return self  # an iterator with `send` and `throw` is all that `await` asks for
+        return self  # `await` only needs an iterator with `send` and `throw`
 
     def __iter__(self) -> "_Timed":
         return self
@@ -171,47 +172,47 @@ class _Timed(Coroutine[Any, Any, Reply | None]):
         return self.send(None)
 
     def _step(self, step: Callable[..., Any], *values: Any) -> Any:
-        begun = perf_counter()
+        started_s = perf_counter()
         try:
             return step(*values)
         except StopIteration as end:
-            self._used.time_s += perf_counter() - begun
-            begun = perf_counter()
+            self._used.time_s += perf_counter() - started_s
+            started_s = perf_counter()
             raise StopIteration(self._done(self._used, end.value)) from None
         finally:
-            self._used.time_s += perf_counter() - begun
+            self._used.time_s += perf_counter() - started_s
 
 
-def told(api_key: int, version: int, reply: Reply, pause_ms: int) -> Reply:
-    """The answer with the pause in it, where its version has a place for that."""
+def _with_throttle_time(api_key: int, version: int, reply: Reply, throttle_ms: int) -> Reply:
+    """Set the throttle time in an encoded response, if its version has that field."""
     if isinstance(reply, list):
         first = reply[0]
         assert isinstance(first, bytes)
-        return [_put(api_key, version, first, pause_ms), *reply[1:]]
-    return _put(api_key, version, reply, pause_ms)
+        return [_patch_throttle_time(api_key, version, first, throttle_ms), *reply[1:]]
+    return _patch_throttle_time(api_key, version, reply, throttle_ms)
 
 
-def _put(api_key: int, version: int, raw: bytes, pause_ms: int) -> bytes:
-    at = _throttle_at(api_key, version)
-    if at is None or not is_served(api_key, version):
+def _patch_throttle_time(api_key: int, version: int, raw: bytes, throttle_ms: int) -> bytes:
+    offset = _throttle_offset(api_key, version)
+    if offset is None or not is_served(api_key, version):
         return raw
-    at = at if at >= 0 else len(raw) + at
-    return b"".join((raw[:at], _I32.pack(min(pause_ms, 2**31 - 1)), raw[at + _I32.size :]))
+    offset = offset if offset >= 0 else len(raw) + offset
+    return b"".join((raw[:offset], _I32.pack(min(throttle_ms, 2**31 - 1)), raw[offset + _I32.size :]))
 
 
 @functools.cache
-def _throttle_at(api_key: int, version: int) -> int | None:
-    """Where the pause stands in the framed answer, from the end where negative; None: nowhere."""
+def _throttle_offset(api_key: int, version: int) -> int | None:
+    """Return the offset of the throttle time in the frame, negative if from the end, or None if there is none."""
     if api_key == _PRODUCE:
         tags = 1 if is_flexible(api_key, version) else 0
         return -_I32.size - tags if version >= 1 else None
-    at = LENGTH_BYTES + _I32.size + (1 if has_flexible_header(api_key, version) else 0)
+    offset = LENGTH_BYTES + _I32.size + (1 if has_flexible_header(api_key, version) else 0)
     for shape in shapes(load_response_schema(api_key, version)):
         if shape.name == "throttle_time":
-            return at
+            return offset
         if shape.kafka_type != "error_code":
             return None
-        at += _ERROR_BYTES
+        offset += _ERROR_BYTES
     return None
 
 

@@ -1,6 +1,6 @@
-"""The two sides of a TLS connection: as `receiving` and `sending`, but what OpenSSL holds back is looked after.
+"""TLS versions of a connection's socket, receive side and send side, which account for OpenSSL's buffering.
 
-Bytes go through Python instead of `sendfile`: read from the file, encrypted, sent, a record (16 KiB) at a time.
+`sendfile` cannot be used: file data is read, encrypted and sent one TLS record (16 KiB) at a time.
 """
 
 import os
@@ -15,17 +15,17 @@ from tierd.broker.sending import WINDOW_BYTES, Outgoing, Pumped, ReadFailed, Spa
 from tierd.storage.view import FileSpan
 
 RECORD_BYTES: Final = 16 * 1024
-"""Most that one TLS record holds; OpenSSL reads and writes one at a time."""
+"""Maximum payload of a TLS record. OpenSSL reads and writes one record at a time."""
 RECORDS_AT_ONCE: Final = 32
-"""Received before the frames in them are looked at, and soon others get their turn: a record may hold but a byte."""
-_HELD_BYTES: Final = RECORD_BYTES + 512
-"""At most so much of what has come is neither in the kernel nor received: a record that is not whole."""
+"""Records read per call. The limit keeps a client that sends one-byte records from monopolizing the event loop."""
+_MAX_BUFFERED_BYTES: Final = RECORD_BYTES + 512
+"""Upper bound on the bytes that OpenSSL has taken from the kernel but not returned: one incomplete record."""
 _SCRATCH: Final = memoryview(bytearray(8 * RECORD_BYTES))
-"""Of all connections: what the socket does not take is read again, so that slow ones cost no memory."""
+"""Read buffer shared by all connections. Unsent data is read again later, so slow clients hold no memory."""
 
 
 class TlsSocket:
-    """What a connection needs of a socket, with the ways of a plain one. Never blocks."""
+    """A non-blocking TLS socket with the interface that a connection expects of a plain one."""
 
     def __init__(self, sock: ssl.SSLSocket) -> None:
         self.tls = sock
@@ -34,11 +34,11 @@ class TlsSocket:
         return self.tls.fileno()
 
     def recv(self, size: int, flags: int) -> bytes:
-        """Of what came over the network, not of what is in it: only to peek."""
+        """Receive encrypted bytes from the underlying socket. Use this only to peek."""
         return socket.socket.recv(self.tls, size, flags)
 
     def send(self, data: bytes | memoryview, flags: int = 0) -> int:
-        """How much was taken. What was not must come again, at least a record of it."""
+        """Return the number of bytes sent. OpenSSL requires the retry to include at least the next unsent record."""
         view = memoryview(data)
         sent = 0
         while sent < len(view):
@@ -49,14 +49,14 @@ class TlsSocket:
         return sent
 
     def close(self) -> None:
-        """With a word to the peer, if it can be said at once."""
+        """Send close_notify if that is possible without blocking, then close the socket."""
         with suppress(OSError, ValueError):
             self.tls.unwrap()
         self.tls.close()
 
 
 class TlsIncoming(Incoming[Who]):
-    """The receive side. Loop thread only."""
+    """The receive side of a TLS connection. Event loop thread only."""
 
     __slots__ = ("_tls",)
 
@@ -66,7 +66,7 @@ class TlsIncoming(Incoming[Who]):
 
     @property
     def hidden(self) -> bool:  # type: ignore[override]
-        """Whether bytes wait that no event will tell of."""
+        """Whether OpenSSL holds decrypted bytes, for which the socket will not become readable."""
         return self._tls.pending() > 0
 
     def receive(self) -> Got:
@@ -74,76 +74,78 @@ class TlsIncoming(Incoming[Who]):
         if frames.wanted_bytes > self._capacity and not self._may_grow():
             return Got.END if self.peer_left(waits_for_answer=False) else Got.NO_ROOM
         space = frames.space()
-        came, end = self._fill(space)
-        if came == 0:
+        filled, end = self._fill(space)
+        if filled == 0:
             return end or Got.NOTHING
-        self.received_bytes += came
-        frames.received(came)
-        return Got.SOME if end is not None or (came < len(space) and not self.hidden) else Got.FULL
+        self.received_bytes += filled
+        frames.received(filled)
+        return Got.SOME if end is not None or (filled < len(space) and not self.hidden) else Got.FULL
 
     def _fill(self, space: memoryview) -> tuple[int, Got | None]:
-        """How much came, record after record; and why no more."""
-        came = 0
+        """Read records into *space*. Return the byte count, and the condition that stopped reading, if any."""
+        filled = 0
         for _ in range(RECORDS_AT_ONCE):
             try:
-                got = self._tls.recv_into(space[came:])
+                count = self._tls.recv_into(space[filled:])
             except ssl.SSLWantReadError:
-                return came, Got.NOTHING
+                return filled, Got.NOTHING
             except ssl.SSLWantWriteError:
-                return came, Got.MUST_SEND
+                return filled, Got.MUST_SEND
             except OSError:
-                return came, Got.END
-            if got == 0:
-                return came, Got.END
-            came += got
-            # Some clients make a record of each message: to ask costs less than an event for each, or a try in vain.
-            if came == len(space) or (got < RECORD_BYTES and self.unread_bytes == 0):
+                return filled, Got.END
+            if count == 0:
+                return filled, Got.END
+            filled += count
+            # Some clients send a record per message. Checking for more is cheaper than another event or a failed read.
+            if filled == len(space) or (count < RECORD_BYTES and self.unread_bytes == 0):
                 break
-        return came, None
+        return filled, None
 
     @property
     def unread_bytes(self) -> int:
         return super().unread_bytes + self._tls.pending()
 
     def _may_have_come(self, size_bytes: int) -> bool:
-        return super().unread_bytes + _HELD_BYTES >= size_bytes
+        return super().unread_bytes + _MAX_BUFFERED_BYTES >= size_bytes
 
     def _is_whole(self, needed_bytes: int) -> bool:
-        """Nobody knows how much there is in what has come: it waits for room as large ones do."""
+        """The decrypted size of pending data is unknown, so the request waits for memory as a large one does."""
         return False
 
 
 class TlsOutgoing(Outgoing):
-    """The send side. Loop thread only."""
+    """The send side of a TLS connection. Event loop thread only."""
 
     __slots__ = ()
 
     turn_bytes = 1024 * 1024
-    """Encrypting costs more than `sendfile`: about as long as a turn of that takes."""
+    """Encryption is slower than `sendfile`; this many bytes take about as long as one plaintext turn."""
 
     def _send_span(self, span: FileSpan) -> Pumped:
         if self._stop == 0:
             self._position = self._warm = span.position
             self._stop = span.position + span.length
         while self._position < self._stop:
-            # No shorter try may follow one that the socket did not take: only here a turn ends, and _warm only grows.
+            # OpenSSL forbids a retry shorter than the failed write, so yield only here and never shrink the window.
             if self.sent_bytes >= self._turn_stop:
                 return Pumped.FULL
             if self._position >= self._warm:
                 self._warm = resident_until(span.fd, self._position, min(self._stop, self._position + WINDOW_BYTES))
                 if self._position >= self._warm:
                     return Pumped.COLD
-            part = _SCRATCH[: self._warm - self._position]
+            buffer = _SCRATCH[: self._warm - self._position]
             try:
-                got = os.preadv(span.fd, [part], self._position)
+                count = os.preadv(span.fd, [buffer], self._position)
             except OSError as error:
                 raise ReadFailed(error, span.fd) from error
-            if got == 0:
-                raise SpanCutShort(f"file ends at or before {self._position}, span at {self._stop}")
-            sent = self._sock.send(part[:got])
+            if count == 0:
+                raise SpanCutShort(
+                    f"file ends at or before byte {self._position}, but the range to send ends at {self._stop}"
+                )
+            sent = self._sock.send(buffer[:count])
             self._position += sent
             self.sent_bytes += sent
-            if sent < got:
+            if sent < count:
                 return Pumped.FULL
         self._stop = 0
         return Pumped.DONE

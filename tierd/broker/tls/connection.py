@@ -1,11 +1,11 @@
-"""A client connection through TLS."""
+"""A client connection over TLS."""
 
 from tierd.broker.connection import Connection
 from tierd.broker.tls.channel import TlsIncoming, TlsOutgoing, TlsSocket
 
 
 class TlsConnection(Connection):
-    """Its handshake is done."""
+    """A client connection whose TLS handshake has completed."""
 
     __slots__ = ()
 

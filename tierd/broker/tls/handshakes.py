@@ -1,6 +1,6 @@
-"""TLS connections that are being set up: step by step as bytes come, one step in a turn of the loop.
+"""Non-blocking TLS handshakes, advanced by one step per event loop iteration.
 
-A step may take a millisecond (a signature): hundreds that come at once must not keep the loop from others.
+A step that computes a signature can take a millisecond, so a burst of connections must not be handled all at once.
 """
 
 import asyncio
@@ -18,28 +18,28 @@ from tierd.broker.refusals import Refusals
 from tierd.broker.tls.contexts import TlsSide
 
 HANDSHAKE_MS: Final = 10_000
-"""Who has not finished by then is closed."""
+"""A connection that has not completed its handshake in this time is closed."""
 
 
 @dataclass(slots=True, eq=False)
 class Handshake:
-    """One of them."""
+    """A handshake in progress."""
 
     sock: ssl.SSLSocket
-    side: TlsSide
+    config: TlsSide
     peer: str
-    begun_ms: int
+    started_ms: int
     done: Callable[[ssl.SSLSocket, Principal], None]
 
 
 class Handshakes:
-    """Loop thread only. Sockets are theirs until `done` gets them."""
+    """Runs handshakes, and owns each socket until it is passed to `done`. Event loop thread only."""
 
     def __init__(self, failed: Callable[[str, OSError | ValueError, int | None], None], refusals: Refusals) -> None:
-        """*failed* counts; it gets peer, error, and how often when that is to be said."""
+        """*failed* gets each failure's peer and error, and the repeat count if this occurrence is to be logged."""
         self._failed = failed
         self._refusals = refusals
-        self._failures = Doubling()  # clients that fail try again many times a second
+        self._failures = Doubling()  # failing clients retry many times a second
         self._loop: asyncio.AbstractEventLoop
         self._open: dict[Handshake, None] = {}
         self._ready: deque[Handshake] = deque()
@@ -50,71 +50,71 @@ class Handshakes:
     def begin(
         self,
         sock: socket.socket,
-        side: TlsSide,
+        config: TlsSide,
         peer: str,
         now_ms: int,
         done: Callable[[ssl.SSLSocket, Principal], None],
     ) -> None:
-        """*sock* does not block; *now_ms* is monotonic."""
+        """Start a handshake on the non-blocking *sock*. *now_ms* is monotonic."""
         self._loop = asyncio.get_running_loop()
         try:
-            wrapped = side.context.wrap_socket(sock, server_side=True, do_handshake_on_connect=False)
+            wrapped = config.context.wrap_socket(sock, server_side=True, do_handshake_on_connect=False)
         except (OSError, ValueError) as error:
             sock.close()
-            self._refused(peer, error)
+            self._report_failure(peer, error)
             return
-        one = Handshake(wrapped, side, peer, now_ms, done)
-        self._open[one] = None
-        self._loop.add_reader(wrapped.fileno(), self._wakes, one)
+        handshake = Handshake(wrapped, config, peer, now_ms, done)
+        self._open[handshake] = None
+        self._loop.add_reader(wrapped.fileno(), self._on_ready, handshake)
 
     def sweep(self, now_ms: int) -> None:
-        """Close who takes too long."""
-        for one in [one for one in self._open if now_ms - one.begun_ms > HANDSHAKE_MS]:
-            self._end(one)
-            self._refused(one.peer, TimeoutError(f"not finished in {HANDSHAKE_MS // 1000} s"))
+        """Close the connections whose handshake has timed out."""
+        for handshake in [handshake for handshake in self._open if now_ms - handshake.started_ms > HANDSHAKE_MS]:
+            self._abort(handshake)
+            self._report_failure(handshake.peer, TimeoutError(f"timed out after {HANDSHAKE_MS // 1000} s"))
 
     def close(self) -> None:
-        for one in list(self._open):
-            self._end(one)
+        for handshake in list(self._open):
+            self._abort(handshake)
 
-    def _wakes(self, one: Handshake) -> None:
-        self._unwatch(one)
-        self._ready.append(one)
+    def _on_ready(self, handshake: Handshake) -> None:
+        self._unwatch(handshake)
+        self._ready.append(handshake)
         if len(self._ready) == 1:
-            self._loop.call_soon(self._turn)
+            self._loop.call_soon(self._run_next)
 
-    def _turn(self) -> None:
-        one = self._ready.popleft()
+    def _run_next(self) -> None:
+        handshake = self._ready.popleft()
         if self._ready:
-            self._loop.call_soon(self._turn)
-        if one in self._open:
-            self._step(one)
+            self._loop.call_soon(self._run_next)
+        if handshake in self._open:
+            self._step(handshake)
 
-    def _step(self, one: Handshake) -> None:
+    def _step(self, handshake: Handshake) -> None:
         try:
-            one.sock.do_handshake()
-            principal = one.side.principal(one.sock)
+            handshake.sock.do_handshake()
+            principal = handshake.config.principal(handshake.sock)
         except ssl.SSLWantReadError:
-            self._loop.add_reader(one.sock.fileno(), self._wakes, one)
+            self._loop.add_reader(handshake.sock.fileno(), self._on_ready, handshake)
         except ssl.SSLWantWriteError:
-            self._loop.add_writer(one.sock.fileno(), self._wakes, one)
+            self._loop.add_writer(handshake.sock.fileno(), self._on_ready, handshake)
         except (OSError, ValueError) as error:
-            self._end(one)
-            self._refused(one.peer, error)
+            self._abort(handshake)
+            self._report_failure(handshake.peer, error)
         else:
-            del self._open[one]
-            one.done(one.sock, principal)
+            del self._open[handshake]
+            handshake.done(handshake.sock, principal)
 
-    def _unwatch(self, one: Handshake) -> None:
-        self._loop.remove_reader(one.sock.fileno())
-        self._loop.remove_writer(one.sock.fileno())
+    def _unwatch(self, handshake: Handshake) -> None:
+        self._loop.remove_reader(handshake.sock.fileno())
+        self._loop.remove_writer(handshake.sock.fileno())
 
-    def _end(self, one: Handshake) -> None:
-        self._unwatch(one)
-        del self._open[one]
-        one.sock.close()
+    def _abort(self, handshake: Handshake) -> None:
+        self._unwatch(handshake)
+        del self._open[handshake]
+        handshake.sock.close()
 
-    def _refused(self, peer: str, error: OSError | ValueError) -> None:
+    def _report_failure(self, peer: str, error: OSError | ValueError) -> None:
         times = self._failures.failed((peer.rpartition(":")[0], why(error)))
         self._failed(peer, error, times)
         if times is not None:
@@ -123,31 +123,31 @@ class Handshakes:
 
 
 def of_certificate(error: OSError | ValueError) -> bool:
-    """Whether it was for the client's certificate."""
-    refused = isinstance(error, ssl.SSLCertVerificationError)
-    return refused or (isinstance(error, ssl.SSLError) and error.reason == "PEER_DID_NOT_RETURN_A_CERTIFICATE")
+    """Return whether the handshake failed because the client's certificate was missing or invalid."""
+    invalid = isinstance(error, ssl.SSLCertVerificationError)
+    return invalid or (isinstance(error, ssl.SSLError) and error.reason == "PEER_DID_NOT_RETURN_A_CERTIFICATE")
 
 
 def why(error: OSError | ValueError) -> str:
-    """In words that help who set the client up."""
+    """Describe a handshake failure in terms that help to fix the client's configuration."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        return f"the client's certificate is refused: {error.verify_message}"
+        return f"the client's certificate was rejected: {error.verify_message}"
     if isinstance(error, ssl.SSLEOFError):
-        return "the client ended it"
+        return "the client closed the connection"
     if isinstance(error, ssl.SSLError):
-        return _WHY.get(error.reason or "", error.reason or str(error))
+        return _REASONS.get(error.reason or "", error.reason or str(error))
     return str(error)
 
 
-_WHY: Final = {
-    "HTTP_REQUEST": "HTTP spoken to a TLS port",
-    "HTTPS_PROXY_REQUEST": "HTTP spoken to a TLS port",
-    "WRONG_VERSION_NUMBER": "that is no TLS: is the client set to PLAINTEXT or SASL_PLAINTEXT?",
-    "UNSUPPORTED_PROTOCOL": "the client knows no TLS 1.2",
-    "NO_SHARED_CIPHER": "no cipher that both know",
-    "PEER_DID_NOT_RETURN_A_CERTIFICATE": "the client shows no certificate (ssl.client.auth=required)",
-    "TLSV1_ALERT_UNKNOWN_CA": "the client does not trust the certificate",
-    "SSLV3_ALERT_BAD_CERTIFICATE": "the client refuses the certificate",
-    "SSLV3_ALERT_CERTIFICATE_UNKNOWN": "the client refuses the certificate (its CA, or the host's name)",
-    "SSLV3_ALERT_CERTIFICATE_EXPIRED": "the client finds the certificate expired",
+_REASONS: Final = {
+    "HTTP_REQUEST": "the client sent HTTP to a TLS port",
+    "HTTPS_PROXY_REQUEST": "the client sent HTTP to a TLS port",
+    "WRONG_VERSION_NUMBER": "the client does not use TLS; is it set to PLAINTEXT or SASL_PLAINTEXT?",
+    "UNSUPPORTED_PROTOCOL": "the client does not support TLS 1.2 or later",
+    "NO_SHARED_CIPHER": "the client and the broker have no cipher suite in common",
+    "PEER_DID_NOT_RETURN_A_CERTIFICATE": "the client sent no certificate (ssl.client.auth=required)",
+    "TLSV1_ALERT_UNKNOWN_CA": "the client does not trust the broker's certificate",
+    "SSLV3_ALERT_BAD_CERTIFICATE": "the client rejected the broker's certificate",
+    "SSLV3_ALERT_CERTIFICATE_UNKNOWN": "the client rejected the broker's certificate (check its CA and host name)",
+    "SSLV3_ALERT_CERTIFICATE_EXPIRED": "the client reports that the broker's certificate has expired",
 }

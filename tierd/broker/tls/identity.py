@@ -1,4 +1,4 @@
-"""Whose certificate it is: its name as Kafka has it (RFC 2253, as Java writes it), made that of a user by rules."""
+"""Maps a client certificate to a principal, using its RFC 2253 subject name as Java formats it."""
 
 from collections.abc import Iterable, Sequence
 from typing import Final
@@ -24,28 +24,28 @@ _ESCAPED: Final = frozenset(',=+<>#;"\\')
 
 
 class NoName(ValueError):
-    """The certificate's name becomes no user's."""
+    """ssl.principal.mapping.rules yield no user name for the certificate."""
 
 
 def principal_of(certificate: bytes, rules: Sequence[Rule]) -> Principal:
-    """Who shows *certificate* (DER). Raises NoName."""
+    """Return the principal of a DER *certificate*. May raise PrincipalMappingError."""
     name = distinguished_name(x509.load_der_x509_certificate(certificate).subject)
     user = mapped(rules, name)
     if not user:
-        raise NoName(f"ssl.principal.mapping.rules give {name} no name")
+        raise NoName(f"ssl.principal.mapping.rules yield no user name for {name}")
     return Principal(USER, user)
 
 
 def distinguished_name(name: x509.Name) -> str:
-    """The last part first; types without a keyword as numbers, their values as bytes."""
-    return ",".join(_joined(part) for part in reversed(name.rdns))
+    """Format *name* with its last RDN first. An attribute without a keyword is written as its OID and hex DER."""
+    return ",".join(_format_rdn(part) for part in reversed(name.rdns))
 
 
-def _joined(attributes: "Iterable[NameAttribute[str | bytes]]") -> str:
-    return "+".join(map(_shown, attributes))
+def _format_rdn(attributes: "Iterable[NameAttribute[str | bytes]]") -> str:
+    return "+".join(map(_format_attribute, attributes))
 
 
-def _shown(attribute: "NameAttribute[str | bytes]") -> str:
+def _format_attribute(attribute: "NameAttribute[str | bytes]") -> str:
     oid = attribute.oid.dotted_string
     keyword, value = _KEYWORDS.get(oid), attribute.value
     if keyword is None or isinstance(value, bytes):
@@ -57,13 +57,13 @@ def _shown(attribute: "NameAttribute[str | bytes]") -> str:
 
 
 def _der(attribute: "NameAttribute[str | bytes]") -> bytes:
-    """Its value with tag and length: what follows the type in a name of this attribute alone."""
+    """Return the DER encoding of the attribute's value, by encoding a name that has only this attribute."""
     raw = x509.Name([x509.RelativeDistinguishedName([attribute])]).public_bytes()
     for _ in range(3):  # SEQUENCE of SET of SEQUENCE
-        raw = raw[_body(raw) :]
-    return raw[_body(raw) + raw[1] :]  # behind the type, which is short
+        raw = raw[_header_length(raw) :]
+    return raw[_header_length(raw) + raw[1] :]  # skip the OID, whose length fits in one byte
 
 
-def _body(raw: bytes) -> int:
-    """Where the body of a DER value begins."""
+def _header_length(raw: bytes) -> int:
+    """Return the offset of a DER value's contents."""
     return 2 if raw[1] < 0x80 else 2 + (raw[1] & 0x7F)

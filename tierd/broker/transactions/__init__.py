@@ -1,1 +1,1 @@
-"""The transaction coordinator: which transactional id writes where, and how each transaction ends."""
+"""The transaction coordinator, and the allocation of producer ids."""

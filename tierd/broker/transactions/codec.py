@@ -1,13 +1,13 @@
-"""Keys and values of `__transaction_state` as Kafka 4 writes them (value version 1); version 0 is readable.
+"""The records of `__transaction_state`, written as by Kafka 4 (value version 1). Version 0 can be read.
 
 | part | layout |
 |---|---|
-| key | i16 0, string transactional id |
-| value | i16 1: i64 producer id, i16 epoch, i32 time-out, i8 state, partitions, i64 changed, i64 started, tags |
+| key | i16 0, transactional id with an i16 length |
+| value | i16 1: i64 producer id, i16 epoch, i32 timeout, i8 state, partitions, i64 changed, i64 started, tags |
 | partitions | compact array, null while EMPTY: compact topic, compact array of i32, tags |
 | tags | 0: previous producer id (i64), 1: next producer id (i64), 2: client transaction version (i16) |
 
-Strings of the key: i16 length and bytes. A value of null deletes. Other keys are left alone.
+A null value is a tombstone. Records with other key versions are ignored.
 """
 
 import struct
@@ -23,7 +23,7 @@ from tierd.wire.errors import BadFrame
 from tierd.wire.primitives import I16, I32, compact_string, named, read_compact_string, read_string, string, uvarint
 from tierd.wire.schema import Input
 
-_HEAD: Final = struct.Struct(">hqhib")  # version, producer id, epoch, time-out, state
+_HEAD: Final = struct.Struct(">hqhib")  # version, producer id, epoch, timeout, state
 _TIMES: Final = struct.Struct(">qq")
 _I64: Final = struct.Struct(">q")
 _KEY: Final = 0
@@ -37,34 +37,34 @@ def encode_key(transactional_id: str) -> bytes:
 
 
 def decode_key(raw: bytes, where: str) -> str | None:
-    """The transactional id; None for a kind of record that is not ours. Raises CorruptFile."""
+    """Return the transactional id, or None for other record types. Raise CorruptFile if the key is malformed."""
     try:
         (version,) = I16.unpack_from(raw, 0)
         return named(read_string(memoryview(raw), 2)[0], "transactional id") if version == _KEY else None
     except (struct.error, IndexError, UnicodeDecodeError, BadFrame) as error:
-        raise CorruptFile(where, 0, f"key of a transaction: {error}") from error
+        raise CorruptFile(where, 0, f"cannot decode transaction key: {error}") from error
 
 
-def encode_transaction(found: Transaction, *, legacy: bool = False) -> bytes:
+def encode_transaction(txn: Transaction, *, legacy: bool = False) -> bytes:
     """*legacy* selects version 0 unless a tagged field is needed. Kafka before 3.5 cannot load a later version."""
-    if legacy and found.previous_producer_id == found.producer_id:
-        found = replace(found, previous_producer_id=None)  # it matters only after the producer id has changed
-    tags = _tags(found)
+    if legacy and txn.previous_producer_id == txn.producer_id:
+        txn = replace(txn, previous_producer_id=None)  # it matters only after the producer id has changed
+    tags = _tags(txn)
     compact = not legacy or tags != _NO_TAGS
-    head = _HEAD.pack(_NEWEST if compact else 0, found.producer_id, found.producer_epoch, found.timeout_ms, found.state)
-    started = -1 if found.started_ms is None else found.started_ms
-    times = _TIMES.pack(found.changed_ms, started)
-    return head + _partitions(found, compact=compact) + times + (tags if compact else b"")
+    head = _HEAD.pack(_NEWEST if compact else 0, txn.producer_id, txn.producer_epoch, txn.timeout_ms, txn.state)
+    started = -1 if txn.started_ms is None else txn.started_ms
+    times = _TIMES.pack(txn.changed_ms, started)
+    return head + _partitions(txn, compact=compact) + times + (tags if compact else b"")
 
 
-def _partitions(found: Transaction, *, compact: bool) -> bytes:
+def _partitions(txn: Transaction, *, compact: bool) -> bytes:
     def length(count: int) -> bytes:
         return uvarint(count + 1) if compact else I32.pack(count)
 
-    if found.state is State.EMPTY:
+    if txn.state is State.EMPTY:
         return length(-1)
     topics: defaultdict[str, list[int]] = defaultdict(list)
-    for tp in sorted(found.partitions):
+    for tp in sorted(txn.partitions):
         topics[tp.topic].append(tp.partition)
     encode_name, end = (compact_string, _NO_TAGS) if compact else (string, b"")
     rows = [
@@ -74,23 +74,23 @@ def _partitions(found: Transaction, *, compact: bool) -> bytes:
     return length(len(rows)) + b"".join(rows)
 
 
-def _tags(found: Transaction) -> bytes:
+def _tags(txn: Transaction) -> bytes:
     tags: list[tuple[int, bytes]] = []
-    if found.previous_producer_id is not None:
-        tags.append((_PREVIOUS_ID, _I64.pack(found.previous_producer_id)))
-    if found.next_producer_id is not None:
-        tags.append((_NEXT_ID, _I64.pack(found.next_producer_id)))
-    if found.client_version:
-        tags.append((_CLIENT_VERSION, I16.pack(found.client_version)))
+    if txn.previous_producer_id is not None:
+        tags.append((_PREVIOUS_ID, _I64.pack(txn.previous_producer_id)))
+    if txn.next_producer_id is not None:
+        tags.append((_NEXT_ID, _I64.pack(txn.next_producer_id)))
+    if txn.client_version:
+        tags.append((_CLIENT_VERSION, I16.pack(txn.client_version)))
     return uvarint(len(tags)) + b"".join(uvarint(tag) + uvarint(len(value)) + value for tag, value in tags)
 
 
 def decode_transaction(raw: bytes, where: str) -> Transaction:
-    """Raises CorruptFile, also for a version that is not known: a transaction must not be lost in silence."""
+    """Raise CorruptFile if the value is malformed or has an unknown version, so that none is silently lost."""
     try:
         version, producer_id, epoch, timeout_ms, state = _HEAD.unpack_from(raw, 0)
         if not 0 <= version <= _NEWEST:
-            raise BadFrame(f"version {version}")
+            raise BadFrame(f"unsupported version {version}")
         source = Input(memoryview(raw), _HEAD.size)
         partitions = frozenset(_read_partitions(source, compact=version >= 1))
         changed_ms, started_ms = _TIMES.unpack(source.take(_TIMES.size))
@@ -108,7 +108,7 @@ def decode_transaction(raw: bytes, where: str) -> Transaction:
             next_producer_id=_tagged(tags, _NEXT_ID, _I64),
         )
     except (struct.error, IndexError, ValueError, BadFrame) as error:
-        raise CorruptFile(where, 0, f"transaction: {error}") from error
+        raise CorruptFile(where, 0, f"cannot decode transaction metadata: {error}") from error
 
 
 def _read_partitions(source: Input, *, compact: bool) -> Iterable[TopicPartition]:
@@ -122,7 +122,7 @@ def _read_partitions(source: Input, *, compact: bool) -> Iterable[TopicPartition
 
 
 def _length(source: Input, *, compact: bool) -> int:
-    """Of an array that may be null."""
+    """Read an array length. A null array counts as empty."""
     raw: int = source.uvarint() - 1 if compact else I32.unpack(source.take(4))[0]
     return max(source.count(raw), 0)
 

@@ -1,6 +1,6 @@
-"""The coordinator's codes in the words of each API and version, as Kafka translates them.
+"""Translates the transaction coordinator's error codes for each API version, as Kafka does.
 
-Older clients do not know a code, take it for something else, or give up where they should try again.
+Older clients do not know some codes, misinterpret them, or give up when they should retry.
 """
 
 from collections.abc import Mapping
@@ -10,9 +10,9 @@ from tierd.wire.api import ApiKey
 from tierd.wire.errors import ErrorCode
 
 _ALL: Final = 1 << 15
-"""Above every version."""
+"""A version limit that includes every version."""
 _Rule = tuple[ErrorCode, int, ErrorCode]
-"""(what the coordinator says, below which version of the API, what is told instead); the first that fits counts."""
+"""(original code, version below which the rule applies, replacement). The first matching rule is used."""
 
 
 def _fenced(below: int) -> _Rule:
@@ -43,6 +43,6 @@ _RULES: Final[Mapping[ApiKey, tuple[_Rule, ...]]] = {
 
 
 def told(code: ErrorCode, api: ApiKey, version: int) -> ErrorCode:
-    """What a client of *version* hears when the coordinator says *code*."""
+    """Return the code that a client of this API version receives for *code*."""
     rules = _RULES.get(api, ())
-    return next((instead for known, below, instead in rules if code is known and version < below), code)
+    return next((replacement for original, below, replacement in rules if code is original and version < below), code)

@@ -1,7 +1,7 @@
-"""The transaction coordinator: state machine, store, markers and clock joined.
+"""The transaction coordinator: applies state transitions, writes markers and aborts timed-out transactions.
 
-A decided transaction (PREPARE_*) has its markers written until all are there, also after a start, and only then is
-complete.
+Once a transaction is in a PREPARE state, its markers are retried, also after a restart, until all are written. Only
+then does it move to the COMPLETE state.
 """
 
 import asyncio
@@ -24,21 +24,23 @@ from tierd.wire.errors import ErrorCode
 log = logging.getLogger(__name__)
 
 CHECK_S: Final = 1.0
-"""How often time-outs are looked for while there is a transaction. Kafka: 10 s."""
+"""Interval between timeout checks while any transaction is open. Kafka uses 10 s."""
 IDLE_CHECK_S: Final = 60.0
 EXPIRY_MS: Final = 3_600_000
-"""How often ids that nobody uses are looked for, as in Kafka."""
+"""Interval between checks for expired transactional ids, as in Kafka."""
 MARKERS_WAIT_S: Final = 0.1
-"""How long an answer to EndTxn waits for the markers, so that the next transaction need not be told to come again."""
+"""How long EndTxn waits for the markers, so that the next transaction does not get CONCURRENT_TRANSACTIONS."""
 _MARKER_BACKOFF: Final = Backoff(initial_ms=100, max_ms=10_000)
 
-_DONE: Final = frozenset({ErrorCode.NONE, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.INVALID_PRODUCER_EPOCH})
-"""The last one: a later epoch has written there, so what was open is ended, by a tool say. As in Kafka."""
+_FINAL_CODES: Final = frozenset(
+    {ErrorCode.NONE, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.INVALID_PRODUCER_EPOCH}
+)
+"""Marker results that need no retry, as in Kafka. A newer epoch means the transaction has already ended there."""
 
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """Kafka's transaction.max.timeout.ms and transactional.id.expiration.ms, and what all ids may take."""
+    """transaction.max.timeout.ms, transactional.id.expiration.ms and tierd.transactions.memory.bytes."""
 
     max_timeout_ms: int = 900_000
     unused_ms: int = 604_800_000
@@ -46,7 +48,7 @@ class Limits:
 
 
 class Transactions:
-    """Loop thread only; also what `ports.Verifier` asks for."""
+    """Coordinates all transactional ids, and implements `TransactionVerifier`. Event loop thread only."""
 
     def __init__(
         self,
@@ -61,11 +63,9 @@ class Transactions:
         broken: Callable[[BaseException], None],
         legacy_values: bool = False,
     ) -> None:
-        """*epoch* gives the coordinator's epoch, higher at each start; *on_disk* as in `Store`.
+        """*epoch* returns the coordinator epoch, which increases at each startup. *broken* receives unexpected errors.
 
-        *broken* hears of an error that nobody expected.
-
-        *legacy_values* selects record versions that a ZooKeeper-mode Kafka can load.
+        See `TransactionStore` for *on_disk*. *legacy_values* selects records that a ZooKeeper-mode Kafka can load.
         """
         self.limits = limits or Limits()
         self._store = Store(
@@ -73,7 +73,7 @@ class Transactions:
             clock,
             memory_bytes=self.limits.memory_bytes,
             on_disk=on_disk,
-            changed=self._heard,
+            changed=self._on_changed,
             broken=broken,
             legacy_values=legacy_values,
         )
@@ -88,32 +88,34 @@ class Transactions:
         self._expiry_due_ms = 0
 
     def wall_ms(self) -> int:
-        """The clock of what is stored."""
+        """Return the wall-clock time, which is used in records."""
         return self._clock.now_ms()
 
-    # what clients ask
+    # requests
 
-    async def init(self, transactional_id: str, timeout_ms: int, given: Producer | None) -> tuple[int, int]:
-        """The producer id and epoch to use. Raises Refused."""
+    async def init(self, transactional_id: str, timeout_ms: int, producer: Producer | None) -> tuple[int, int]:
+        """Handle InitProducerId and return the producer id and epoch. May raise TransactionError."""
         value = await self._store.change(
-            transactional_id, lambda old, now: machine.init(old, given, timeout_ms, self._fresh_id, now)
+            transactional_id, lambda old, now: machine.init(old, producer, timeout_ms, self._fresh_id, now)
         )
         if value.deciding:
-            raise Refused(ErrorCode.CONCURRENT_TRANSACTIONS, "the transaction of another producer is being aborted")
+            raise Refused(
+                ErrorCode.CONCURRENT_TRANSACTIONS, "the transaction of the previous producer is being aborted"
+            )
         return value.told
 
     async def add(
-        self, transactional_id: str, given: Producer, partitions: Iterable[TopicPartition], *, version: int
+        self, transactional_id: str, producer: Producer, partitions: Iterable[TopicPartition], *, version: int
     ) -> None:
-        """Make *partitions* part of the transaction, begin one when there is none. Raises Refused."""
-        wanted = frozenset(partitions)
-        await self._store.change(transactional_id, lambda old, now: machine.add(old, given, wanted, version, now))
+        """Add *partitions* to the transaction, starting one if none is open. May raise TransactionError."""
+        requested = frozenset(partitions)
+        await self._store.change(transactional_id, lambda old, now: machine.add(old, producer, requested, version, now))
 
-    async def end(self, transactional_id: str, given: Producer, *, commit: bool, version: int) -> tuple[int, int]:
-        """Decide; give the producer id and epoch to go on with. Raises Refused."""
+    async def end(self, transactional_id: str, producer: Producer, *, commit: bool, version: int) -> tuple[int, int]:
+        """Commit or abort, and return the producer id and epoch to use next. May raise TransactionError."""
 
         def decide(old: Transaction | None, now_ms: int) -> Transaction:
-            return machine.end(old, given, commit=commit, version=version, fresh_id=self._fresh_id, now_ms=now_ms)
+            return machine.end(old, producer, commit=commit, version=version, fresh_id=self._fresh_id, now_ms=now_ms)
 
         value = await self._store.change(transactional_id, decide)
         entry = self._store.entries.get(transactional_id)
@@ -121,43 +123,41 @@ class Transactions:
             await asyncio.wait({entry.ending}, timeout=MARKERS_WAIT_S)
         return value.told
 
-    def covers(self, question: Question) -> bool:
-        """See `ports.Verifier`."""
-        entry = self._store.entries.get(question.transactional_id)
+    def covers(self, query: Question) -> bool:
+        entry = self._store.entries.get(query.transactional_id)
         value = None if entry is None else entry.value
         return (
             value is not None
             and value.state is State.ONGOING
-            and (value.producer_id, value.producer_epoch) == (question.producer_id, question.producer_epoch)
-            and value.partitions.issuperset(question.partitions)
+            and (value.producer_id, value.producer_epoch) == (query.producer_id, query.producer_epoch)
+            and value.partitions.issuperset(query.partitions)
         )
 
-    async def verify(self, question: Question, *, add: bool) -> Mapping[TopicPartition, ErrorCode]:
-        """See `ports.Verifier`."""
-        transactional_id, producer_id, producer_epoch, partitions = question
-        given, wanted = Producer(producer_id, producer_epoch), frozenset(partitions)
+    async def verify(self, query: Question, *, add: bool) -> Mapping[TopicPartition, ErrorCode]:
+        transactional_id, producer_id, producer_epoch, partitions = query
+        producer, requested = Producer(producer_id, producer_epoch), frozenset(partitions)
         try:
             if not add:
-                missing = machine.verify(await self.describe(transactional_id), given, wanted)
+                missing = machine.verify(await self.describe(transactional_id), producer, requested)
                 return dict.fromkeys(missing, ErrorCode.TRANSACTION_ABORTABLE)
-            await self.add(transactional_id, given, wanted, version=TV2)
+            await self.add(transactional_id, producer, requested, version=TV2)
         except Refused as error:
-            return dict.fromkeys(wanted, error.code)
-        # Something else may have had its turn since: a time-out.
-        return {} if self.covers(question) else dict.fromkeys(wanted, ErrorCode.CONCURRENT_TRANSACTIONS)
+            return dict.fromkeys(requested, error.code)
+        # The transaction may have timed out while the change was being written.
+        return {} if self.covers(query) else dict.fromkeys(requested, ErrorCode.CONCURRENT_TRANSACTIONS)
 
     async def describe(self, transactional_id: str) -> Transaction | None:
-        """What is known of an id. Raises Refused."""
+        """Return the metadata of a transactional id, if it exists. May raise TransactionError."""
         return await self._store.find(transactional_id)
 
     async def listed(self) -> dict[str, Transaction]:
-        """Every id. Raises Refused when some cannot be read."""
+        """Return the metadata of all transactional ids. Raise TransactionError if a partition cannot be loaded."""
         await self._store.load_all()
         return {entry.id: entry.value for entry in self._store.entries.values() if entry.value is not None}
 
-    # the end of a transaction
+    # completing transactions
 
-    def _heard(self, entry: Entry, value: Transaction) -> None:
+    def _on_changed(self, entry: Entry, value: Transaction) -> None:
         if value.state is State.ONGOING:
             self._ongoing[entry] = None
             self._woken.set()
@@ -167,70 +167,72 @@ class Transactions:
             entry.ending = self._store.own(self._finish(entry.id, value))
 
     async def _finish(self, transactional_id: str, value: Transaction) -> None:
-        left = set(value.partitions)
+        remaining = set(value.partitions)
 
         async def write_markers() -> None:
             marker = Marker(value.producer_id, value.producer_epoch, self._epoch(), value.commits, decided=True)
-            told = await self._markers.write(marker, sorted(left))
-            left.difference_update(tp for tp, code in told.items() if code in _DONE)
-            if left:
-                raise TryAgain(", ".join(f"{tp}: {told[tp].name}" for tp in sorted(left)))
+            results = await self._markers.write(marker, sorted(remaining))
+            remaining.difference_update(tp for tp, code in results.items() if code in _FINAL_CODES)
+            if remaining:
+                raise TryAgain(", ".join(f"{tp}: {results[tp].name}" for tp in sorted(remaining)))
 
         async def complete() -> None:
             await self._store.change(transactional_id, lambda _, now_ms: machine.complete(value, now_ms))
 
-        if not left or await self._retried(transactional_id, write_markers):
-            await self._retried(transactional_id, complete)
+        if not remaining or await self._retry(transactional_id, write_markers):
+            await self._retry(transactional_id, complete)
 
-    async def _retried(self, transactional_id: str, step: Callable[[], Coroutine[Any, Any, None]]) -> bool:
-        """Until it succeeds; False when the coordinator was closed before: the next start goes on."""
+    async def _retry(self, transactional_id: str, step: Callable[[], Coroutine[Any, Any, None]]) -> bool:
+        """Retry *step* until it succeeds. Return False if the coordinator closes first; the next startup resumes."""
         delays_s = _MARKER_BACKOFF.delays_s()
         while not self._stopped.is_set():
             try:
                 await step()
             except Refused as error:
-                self._warn("transaction cannot be ended yet", transactional_id, error)
+                self._warn("cannot complete transaction, will retry", transactional_id, error)
             else:
                 self._failures.well(transactional_id)
                 return True
             await _wait(self._stopped, next(delays_s))
         return False
 
-    # time
+    # timeouts and expiration
 
     async def run(self) -> None:
-        """Until `close`: read everything, so that what was decided before the start is ended, and watch the clock."""
-        whole = await self._all_read()
+        """Load all partitions, which resumes prepared transactions, then check for timeouts until `close`."""
+        loaded = await self._try_load_all()
         while not self._stopped.is_set():
             self._woken.clear()
             await self.step()
-            await _wait(*((self._stopped, CHECK_S) if self._ongoing or not whole else (self._woken, IDLE_CHECK_S)))
-            whole = whole or await self._all_read()
+            await _wait(*((self._stopped, CHECK_S) if self._ongoing or not loaded else (self._woken, IDLE_CHECK_S)))
+            loaded = loaded or await self._try_load_all()
 
-    async def _all_read(self) -> bool:
-        """False when some of it is to be tried again; how often is up to the store."""
+    async def _try_load_all(self) -> bool:
+        """Return False if a partition could not be loaded. The store limits the rate of retries."""
         try:
             await self._store.load_all()
-        except TryAgain:  # the store has said why
+        except TryAgain:  # the store has logged the error
             return False
         return True
 
     async def step(self) -> None:
-        """Abort what has taken too long, forget what nobody uses."""
+        """Abort timed-out transactions and remove expired transactional ids."""
         now_ms = self._clock.now_ms()
-        late = [entry for entry in self._ongoing if entry.value is not None and machine.timed_out(entry.value, now_ms)]
-        for entry in late:
-            await self._abort_late(entry.id)
+        timed_out_entries = [
+            entry for entry in self._ongoing if entry.value is not None and machine.timed_out(entry.value, now_ms)
+        ]
+        for entry in timed_out_entries:
+            await self._abort_timed_out(entry.id)
         if self._clock.monotonic_ms() >= self._expiry_due_ms:
             self._expiry_due_ms = self._clock.monotonic_ms() + EXPIRY_MS
-            self._store.forget([entry for entry in self._store.entries.values() if self._is_unused(entry, now_ms)])
+            self._store.forget([entry for entry in self._store.entries.values() if self._is_expired(entry, now_ms)])
 
-    def _is_unused(self, entry: Entry, now_ms: int) -> bool:
+    def _is_expired(self, entry: Entry, now_ms: int) -> bool:
         if entry.value is None or entry.lock.locked():
             return False
         return machine.expired(entry.value, now_ms, self.limits.unused_ms)
 
-    async def _abort_late(self, transactional_id: str) -> None:
+    async def _abort_timed_out(self, transactional_id: str) -> None:
         def decide(old: Transaction | None, now_ms: int) -> Transaction:
             assert old is not None
             return machine.fence(old, now_ms) if machine.timed_out(old, now_ms) else old
@@ -238,26 +240,26 @@ class Transactions:
         try:
             value = await self._store.change(transactional_id, decide)
         except TryAgain as error:
-            self._warn("late transaction not aborted", transactional_id, error)
+            self._warn("cannot abort timed-out transaction", transactional_id, error)
             return
         if value.deciding:
-            log.warning("transaction aborted: it took too long", extra={"transactional_id": transactional_id})
+            log.warning("transaction timed out and was aborted", extra={"transactional_id": transactional_id})
 
     def _warn(self, event: str, transactional_id: str, error: Refused) -> None:
-        """Seldom: it is tried again and again."""
+        """Log a failure of a retried operation each time its count doubles."""
         if (times := self._failures.failed(transactional_id)) is not None:
             log.warning(event, extra={"transactional_id": transactional_id, "why": str(error), "times": times})
 
     async def close(self) -> None:
-        """No more markers and time-outs; what is being written is written."""
+        """Stop retries and timeout checks, and wait for writes in progress."""
         self._stopped.set()
         self._woken.set()
         await self._store.close()
 
 
-async def _wait(event: asyncio.Event, at_most_s: float) -> None:
+async def _wait(event: asyncio.Event, timeout_s: float) -> None:
     try:
-        async with asyncio.timeout(at_most_s):
+        async with asyncio.timeout(timeout_s):
             await event.wait()
     except TimeoutError:
         return

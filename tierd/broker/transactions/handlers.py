@@ -1,4 +1,4 @@
-"""The transaction APIs: kio requests of any served version in, plain values for `wire.control.make_response` out."""
+"""Handlers for InitProducerId, AddPartitionsToTxn, AddOffsetsToTxn, EndTxn, and for listing transactions."""
 
 import logging
 from collections import defaultdict
@@ -23,14 +23,14 @@ log = logging.getLogger(__name__)
 
 Errors = Mapping[TopicPartition, ErrorCode]
 
-_BATCHED_FROM: Final = 4
-"""AddPartitionsToTxn: many transactions in one request, for brokers."""
-_TV2_FROM: Final = 5
-"""EndTxn."""
+_BATCHED_VERSION: Final = 4
+"""From this version, AddPartitionsToTxn is an inter-broker API that carries several transactions."""
+_TV2_VERSION: Final = 5
+"""From this version, EndTxn uses transaction version 2 (KIP-890)."""
 
 
 class TransactionHandlers:
-    """One method per API."""
+    """Each method takes a decoded request of any supported version and returns the fields of its response."""
 
     def __init__(
         self,
@@ -40,10 +40,8 @@ class TransactionHandlers:
         offsets_partitions: Callable[[], Awaitable[int]],
         ids_ready: Callable[[], Awaitable[None]],
     ) -> None:
-        """*offsets_partitions* gives how many partitions `__consumer_offsets` has; raises TierdError, OSError.
-
-        *ids_ready* returns when *fresh_id* need not wait for the disk.
-        """
+        """*offsets_partitions* returns the partition count of `__consumer_offsets`, or raises TierdError or OSError.
+        *ids_ready* returns once *fresh_id* can be called without blocking on the disk."""
         self._transactions = transactions
         self._topics = topics
         self._fresh_id = fresh_id
@@ -52,7 +50,6 @@ class TransactionHandlers:
         self._listing = ListingHandlers(transactions)
 
     def table(self) -> dict[ApiKey, Handler]:
-        """What a dispatcher needs."""
         return {
             ApiKey.INIT_PRODUCER_ID: self.init_producer_id,
             ApiKey.ADD_PARTITIONS_TO_TXN: self.add_partitions,
@@ -63,7 +60,7 @@ class TransactionHandlers:
         }
 
     async def init_producer_id(self, header: RequestHeader, request: Any) -> Fields:
-        """Without a transactional id: a new id for an idempotent producer."""
+        """Return a producer id and epoch. An idempotent producer without a transactional id always gets a new id."""
         try:
             await self._ids_ready()
             if request.transactional_id is None:
@@ -80,84 +77,89 @@ class TransactionHandlers:
         _check_id(request.transactional_id)
         timeout_ms = round(request.transaction_timeout.total_seconds() * 1000)
         if not 0 < timeout_ms <= self._transactions.limits.max_timeout_ms:
-            raise Refused(ErrorCode.INVALID_TRANSACTION_TIMEOUT, f"time-out of {timeout_ms} ms")
-        given = Producer(getattr(request, "producer_id", -1), getattr(request, "producer_epoch", -1))
-        if (given.id < 0) is not (given.epoch < 0):
-            raise Refused(ErrorCode.INVALID_REQUEST, "a producer id goes with an epoch")
-        return await self._transactions.init(request.transactional_id, timeout_ms, None if given.id < 0 else given)
+            raise Refused(
+                ErrorCode.INVALID_TRANSACTION_TIMEOUT,
+                f"timeout of {timeout_ms} ms is outside 1 to transaction.max.timeout.ms",
+            )
+        producer = Producer(getattr(request, "producer_id", -1), getattr(request, "producer_epoch", -1))
+        if (producer.id < 0) is not (producer.epoch < 0):
+            raise Refused(ErrorCode.INVALID_REQUEST, "producer id and epoch must both be set or both be unset")
+        return await self._transactions.init(
+            request.transactional_id, timeout_ms, None if producer.id < 0 else producer
+        )
 
     async def add_partitions(self, header: RequestHeader, request: Any) -> Fields:
-        if header.version < _BATCHED_FROM:
-            given = Producer(request.v3_and_below_producer_id, request.v3_and_below_producer_epoch)
-            wanted = _wanted(request.v3_and_below_topics)
-            errors = await self._add(header, request.v3_and_below_transactional_id, given, wanted, version=0)
+        if header.version < _BATCHED_VERSION:
+            producer = Producer(request.v3_and_below_producer_id, request.v3_and_below_producer_epoch)
+            requested = _partitions_of(request.v3_and_below_topics)
+            errors = await self._add(header, request.v3_and_below_transactional_id, producer, requested, version=0)
             return {"results_by_topic_v3_and_below": _by_topic(errors)}
         results = [
             {
-                "transactional_id": asked.transactional_id,
-                "topic_results": _by_topic(await self._of_one(header, asked)),
+                "transactional_id": entry.transactional_id,
+                "topic_results": _by_topic(await self._add_or_verify(header, entry)),
             }
-            for asked in request.transactions
+            for entry in request.transactions
         ]
         return {"error_code": ErrorCode.NONE, "results_by_transaction": results}
 
-    async def _of_one(self, header: RequestHeader, asked: Any) -> Errors:
-        wanted, given = _wanted(asked.topics), Producer(asked.producer_id, asked.producer_epoch)
-        if not asked.verify_only:
-            return await self._add(header, asked.transactional_id, given, wanted, version=TV2)
-        question = Question(asked.transactional_id, given.id, given.epoch, wanted)
-        refused = await self._transactions.verify(question, add=False)
-        return {tp: refused.get(tp, ErrorCode.NONE) for tp in wanted}
+    async def _add_or_verify(self, header: RequestHeader, entry: Any) -> Errors:
+        requested, producer = _partitions_of(entry.topics), Producer(entry.producer_id, entry.producer_epoch)
+        if not entry.verify_only:
+            return await self._add(header, entry.transactional_id, producer, requested, version=TV2)
+        query = Question(entry.transactional_id, producer.id, producer.epoch, requested)
+        errors = await self._transactions.verify(query, add=False)
+        return {tp: errors.get(tp, ErrorCode.NONE) for tp in requested}
 
     async def _add(
         self,
         header: RequestHeader,
         transactional_id: str,
-        given: Producer,
-        wanted: list[TopicPartition],
+        producer: Producer,
+        requested: list[TopicPartition],
         *,
         version: int,
     ) -> Errors:
-        """All of *wanted* or none."""
-        bad = {tp: code for tp in wanted if (code := self._problem(tp)) is not None}
-        if bad:
-            return {tp: bad.get(tp, ErrorCode.OPERATION_NOT_ATTEMPTED) for tp in wanted}
+        """Add all of the *requested* partitions or none of them."""
+        invalid = {tp: code for tp in requested if (code := self._check_partition(tp)) is not None}
+        if invalid:
+            return {tp: invalid.get(tp, ErrorCode.OPERATION_NOT_ATTEMPTED) for tp in requested}
         try:
             _check_id(transactional_id)
-            await self._transactions.add(transactional_id, given, wanted, version=version)
+            await self._transactions.add(transactional_id, producer, requested, version=version)
         except Refused as error:
-            return dict.fromkeys(wanted, _code(header, error))
-        return dict.fromkeys(wanted, ErrorCode.NONE)
+            return dict.fromkeys(requested, _code(header, error))
+        return dict.fromkeys(requested, ErrorCode.NONE)
 
-    def _problem(self, tp: TopicPartition) -> ErrorCode | None:
-        if is_internal(tp.topic):  # Offsets are added by group (AddOffsetsToTxn, TxnOffsetCommit).
+    def _check_partition(self, tp: TopicPartition) -> ErrorCode | None:
+        if is_internal(tp.topic):  # offsets are added with AddOffsetsToTxn or TxnOffsetCommit
             return ErrorCode.TOPIC_AUTHORIZATION_FAILED
         topic_id = self._topics.topic_id(tp.topic, tp.partition)
         if topic_id == NO_ID:
-            return ErrorCode.POLICY_VIOLATION  # only for reading
+            return ErrorCode.POLICY_VIOLATION  # the topic is read-only
         return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION if topic_id is None else None
 
     async def add_offsets(self, header: RequestHeader, request: Any) -> Fields:
-        """The group's offsets will be part of the transaction."""
+        """Add the group's partition of `__consumer_offsets` to the transaction."""
         try:
             _check_id(request.transactional_id)
             if not request.group_id:
                 raise Refused(ErrorCode.INVALID_GROUP_ID, "a group id must not be empty")
             offsets = TopicPartition(OFFSETS_TOPIC, partition_of(request.group_id, await self._offsets_partitions()))
-            given = Producer(request.producer_id, request.producer_epoch)
-            await self._transactions.add(request.transactional_id, given, [offsets], version=0)
+            producer = Producer(request.producer_id, request.producer_epoch)
+            await self._transactions.add(request.transactional_id, producer, [offsets], version=0)
         except Refused as error:
             return {"error_code": _code(header, error)}
         return {"error_code": ErrorCode.NONE}
 
     async def end(self, header: RequestHeader, request: Any) -> Fields:
-        """Answered once the decision is durable; the markers follow."""
-        version = TV2 if header.version >= _TV2_FROM else 0
-        given = Producer(request.producer_id, request.producer_epoch)
+        """Respond once the commit or abort is durable. The markers may be written later."""
+        version = TV2 if header.version >= _TV2_VERSION else 0
+        producer = Producer(request.producer_id, request.producer_epoch)
         try:
             _check_id(request.transactional_id)
             producer_id, epoch = await self._transactions.end(
-                request.transactional_id, given, commit=request.committed, version=version
+                request.transactional_id, producer, commit=request.committed, version=version
             )
         except Refused as error:
             return {"error_code": _code(header, error), "producer_id": -1, "producer_epoch": -1}
@@ -170,12 +172,17 @@ def _check_id(transactional_id: str) -> None:
 
 
 def _code(header: RequestHeader, error: Refused) -> ErrorCode:
-    facts = {"api": ApiKey(header.api_key).name, "client": header.client_id, "code": error.code.name, "why": str(error)}
-    log.debug("transaction request refused", extra=facts)
+    details = {
+        "api": ApiKey(header.api_key).name,
+        "client": header.client_id,
+        "code": error.code.name,
+        "why": str(error),
+    }
+    log.debug("transaction request rejected", extra=details)
     return told(error.code, ApiKey(header.api_key), header.version)
 
 
-def _wanted(topics: Iterable[Any]) -> list[TopicPartition]:
+def _partitions_of(topics: Iterable[Any]) -> list[TopicPartition]:
     return [TopicPartition(topic.name, number) for topic in topics for number in topic.partitions]
 
 

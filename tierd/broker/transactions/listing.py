@@ -1,4 +1,4 @@
-"""DescribeTransactions and ListTransactions: what a tool sees of transactional ids."""
+"""Handlers for DescribeTransactions and ListTransactions."""
 
 from collections import defaultdict
 from collections.abc import Mapping
@@ -13,7 +13,7 @@ from tierd.broker.turns import in_turns
 from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader
 
-_NAMES: Final = {
+_STATE_NAMES: Final = {
     State.EMPTY: "Empty",
     State.ONGOING: "Ongoing",
     State.PREPARE_COMMIT: "PrepareCommit",
@@ -21,86 +21,82 @@ _NAMES: Final = {
     State.COMPLETE_COMMIT: "CompleteCommit",
     State.COMPLETE_ABORT: "CompleteAbort",
 }
-_KNOWN: Final = frozenset({*_NAMES.values(), "PrepareEpochFence", "Dead"})
-"""Kafka has two more, in which no id is ever seen."""
-_A_TURN: Final = 32
-"""Ids matched before the loop serves others again."""
+_KNOWN_STATES: Final = frozenset({*_STATE_NAMES.values(), "PrepareEpochFence", "Dead"})
+"""Valid state filters. Kafka has two more states, which are never reported."""
+_YIELD_EVERY: Final = 32
+"""Transactional ids processed before yielding to the event loop."""
 
 
 class ListingHandlers:
-    """What `handlers.TransactionHandlers` hands on."""
+    """Handlers for DescribeTransactions and ListTransactions."""
 
     def __init__(self, transactions: Transactions) -> None:
         self._transactions = transactions
 
     async def describe(self, header: RequestHeader, request: Any) -> Fields:
-        each = in_turns(dict.fromkeys(request.transactional_ids), _A_TURN)
-        return {"transaction_states": [await self._described(name) async for name in each]}
+        names = in_turns(dict.fromkeys(request.transactional_ids), _YIELD_EVERY)
+        return {"transaction_states": [await self._describe_one(name) async for name in names]}
 
-    async def _described(self, transactional_id: str) -> Fields:
+    async def _describe_one(self, transactional_id: str) -> Fields:
         try:
-            found = await self._transactions.describe(transactional_id) if transactional_id else None
+            txn = await self._transactions.describe(transactional_id) if transactional_id else None
             error = ErrorCode.TRANSACTIONAL_ID_NOT_FOUND if transactional_id else ErrorCode.INVALID_REQUEST
-        except Refused as refused:
-            found, error = None, refused.code
-        if found is None:
+        except Refused as failure:
+            txn, error = None, failure.code
+        if txn is None:
             return {"transactional_id": transactional_id, "error_code": error}
         topics: defaultdict[str, list[int]] = defaultdict(list)
-        for tp in sorted(found.partitions):
+        for tp in sorted(txn.partitions):
             topics[tp.topic].append(tp.partition)
         return {
             "transactional_id": transactional_id,
             "error_code": ErrorCode.NONE,
-            "transaction_state": _NAMES[found.state],
-            "transaction_timeout": found.timeout_ms,
-            "transaction_start_time": _started(found),
-            "producer_id": found.producer_id,
-            "producer_epoch": found.producer_epoch,
+            "transaction_state": _STATE_NAMES[txn.state],
+            "transaction_timeout": txn.timeout_ms,
+            "transaction_start_time": _start_time_ms(txn),
+            "producer_id": txn.producer_id,
+            "producer_epoch": txn.producer_epoch,
             "topics": [{"topic": name, "partitions": numbers} for name, numbers in topics.items()],
         }
 
     async def list(self, header: RequestHeader, request: Any) -> Fields:
-        wanted = getattr(request, "transactional_id_pattern", None)
+        regex = getattr(request, "transactional_id_pattern", None)
         try:
-            pattern = Pattern(wanted) if wanted else None
-            every = await self._transactions.listed()
+            pattern = Pattern(regex) if regex else None
+            transactions = await self._transactions.listed()
         except BadPattern:
             return {"error_code": ErrorCode.INVALID_REGULAR_EXPRESSION}
         except Refused as error:
             return {"error_code": error.code}
-        found = self._filtered(request, every)
+        matches = self._filtered(request, transactions)
         if pattern is not None:
-            found = await _matching(pattern, found)
+            matches = await _matching(pattern, matches)
         return {
             "error_code": ErrorCode.NONE,
-            "unknown_state_filters": sorted(frozenset(request.state_filters) - _KNOWN),
+            "unknown_state_filters": sorted(frozenset(request.state_filters) - _KNOWN_STATES),
             "transaction_states": [
-                {"transactional_id": name, "producer_id": one.producer_id, "transaction_state": _NAMES[one.state]}
-                for name, one in found.items()
+                {"transactional_id": name, "producer_id": txn.producer_id, "transaction_state": _STATE_NAMES[txn.state]}
+                for name, txn in matches.items()
             ],
         }
 
-    def _filtered(self, request: Any, every: Mapping[str, Transaction]) -> Mapping[str, Transaction]:
+    def _filtered(self, request: Any, transactions: Mapping[str, Transaction]) -> Mapping[str, Transaction]:
         states, ids = frozenset(request.state_filters), frozenset(request.producer_id_filters)
         longer_than_ms = getattr(request, "duration_filter", -1)
         now_ms = self._transactions.wall_ms()
 
-        def wanted(found: Transaction) -> bool:
-            # An id without a transaction counts as running since ever, as in Kafka.
-            long_enough = longer_than_ms < 0 or now_ms - _started(found) > longer_than_ms
-            right_state = not states or _NAMES[found.state] in states
-            return long_enough and right_state and (not ids or found.producer_id in ids)
+        def is_selected(txn: Transaction) -> bool:
+            # An id without a start time passes every duration filter, as in Kafka.
+            long_enough = longer_than_ms < 0 or now_ms - _start_time_ms(txn) > longer_than_ms
+            right_state = not states or _STATE_NAMES[txn.state] in states
+            return long_enough and right_state and (not ids or txn.producer_id in ids)
 
-        return {name: found for name, found in every.items() if wanted(found)}
-
-
-async def _matching(pattern: Pattern, every: Mapping[str, Transaction]) -> Mapping[str, Transaction]:
-    found = {}
-    async for name, one in in_turns(every.items(), _A_TURN):
-        if pattern.matches(name):
-            found[name] = one
-    return found
+        return {name: txn for name, txn in transactions.items() if is_selected(txn)}
 
 
-def _started(found: Transaction) -> int:
-    return -1 if found.started_ms is None else found.started_ms
+async def _matching(pattern: Pattern, transactions: Mapping[str, Transaction]) -> Mapping[str, Transaction]:
+    return {name: txn async for name, txn in in_turns(transactions.items(), _YIELD_EVERY) if pattern.matches(name)}
+
+
+def _start_time_ms(txn: Transaction) -> int:
+    return -1 if txn.started_ms is None else txn.started_ms

@@ -1,8 +1,8 @@
-"""What becomes of a transactional id when a client or the clock asks: pure, the new value or the refusal.
+"""Transaction state transitions: pure functions that return the new metadata or raise TransactionError.
 
-Rules: KIP-98, KIP-360 (a producer that goes on after an error has its epoch raised), KIP-890 (transaction version 2:
-each end raises the epoch, Produce adds partitions); states and epochs as recorded in `__transaction_state`. The caller
-stores the value, durably, before anybody hears of it.
+They follow KIP-98, KIP-360 (epoch bump after an error) and KIP-890 (in transaction version 2, every EndTxn bumps the
+epoch and Produce adds partitions). States and epochs match recordings of Kafka's `__transaction_state`. The caller must
+persist the result before responding.
 """
 
 from collections.abc import Callable, Iterable
@@ -15,17 +15,17 @@ from tierd.broker.transactions.model import State, Transaction
 from tierd.wire.errors import ErrorCode
 
 MAX_EPOCH: Final = 32_767
-"""Only markers and fenced producers carry it."""
+"""Reserved for markers and fencing."""
 LAST_EPOCH: Final = MAX_EPOCH - 1
-"""The largest epoch that a producer is given."""
+"""The largest epoch that a producer can be given."""
 TV2: Final = 2
 
 FreshId = Callable[[], int]
-"""Gives a producer id that nobody has had; raises DiskFull."""
+"""Returns a producer id that has never been used. May raise DiskFull."""
 
 
 class Refused(TierdError):
-    """The request cannot be; *code* is what the client hears."""
+    """A request was rejected. *code* is returned to the client."""
 
     def __init__(self, code: ErrorCode, reason: str) -> None:
         super().__init__(reason)
@@ -34,18 +34,18 @@ class Refused(TierdError):
 
 @dataclass(frozen=True, slots=True)
 class Producer:
-    """Who asks: the producer id and epoch in the request."""
+    """The producer id and epoch in a request."""
 
     id: int
     epoch: int
 
 
 def init(
-    old: Transaction | None, given: Producer | None, timeout_ms: int, fresh_id: FreshId, now_ms: int
+    old: Transaction | None, producer: Producer | None, timeout_ms: int, fresh_id: FreshId, now_ms: int
 ) -> Transaction:
-    """InitProducerId. An ongoing transaction is aborted first: then the client must ask again.
+    """Apply InitProducerId. An open transaction is aborted first, and the client must then retry.
 
-    *given* is the producer that goes on after an error, None one that has just started: it shuts all others out.
+    *producer* is set when a producer resumes after an error. None means a new producer, which fences all others.
     """
     if old is None:
         first = fresh_id()
@@ -56,14 +56,14 @@ def init(
             changed_ms=now_ms,
             previous_producer_id=first,
         )
-    if given is not None and not _is_own(old, given):
-        raise Refused(ErrorCode.PRODUCER_FENCED, f"producer id {given.id} is not, or no longer, its own")
+    if producer is not None and not _is_current_producer(old, producer):
+        raise Refused(ErrorCode.PRODUCER_FENCED, f"producer id {producer.id} is not assigned to this transactional id")
     if old.deciding:
-        raise _busy()
+        raise _concurrent_error()
     if old.state is State.ONGOING:
         return fence(old, now_ms)
-    producer_id, epoch, last_epoch = _next_epoch(old, given, fresh_id)
-    return _step(
+    producer_id, epoch, last_epoch = _next_epoch(old, producer, fresh_id)
+    return _transition(
         old,
         State.EMPTY,
         now_ms,
@@ -76,93 +76,97 @@ def init(
     )
 
 
-def _is_own(old: Transaction, given: Producer) -> bool:
-    """Its id, or the one before epochs ran out: the answer to the same request may have been lost."""
-    return given.id == old.producer_id or (given.id == old.previous_producer_id and given.epoch >= LAST_EPOCH)
+def _is_current_producer(old: Transaction, producer: Producer) -> bool:
+    """Accept the current producer id, or the previous one if the response with its replacement may have been lost."""
+    return producer.id == old.producer_id or (producer.id == old.previous_producer_id and producer.epoch >= LAST_EPOCH)
 
 
-def _next_epoch(old: Transaction, given: Producer | None, fresh_id: FreshId) -> tuple[int, int, int | None]:
-    """(producer id, epoch, the epoch before it when its holder goes on): never an epoch that somebody else has."""
-    last_epoch = None if given is None else old.producer_epoch
-    if old.producer_epoch >= LAST_EPOCH and (given is None or given.epoch == old.producer_epoch):
+def _next_epoch(old: Transaction, producer: Producer | None, fresh_id: FreshId) -> tuple[int, int, int | None]:
+    """Return (producer id, epoch, previous epoch if the same producer resumes). No two producers share an epoch."""
+    last_epoch = None if producer is None else old.producer_epoch
+    if old.producer_epoch >= LAST_EPOCH and (producer is None or producer.epoch == old.producer_epoch):
         return fresh_id(), 0, last_epoch
-    if given is None or given.epoch == old.producer_epoch:
+    if producer is None or producer.epoch == old.producer_epoch:
         return old.producer_id, old.producer_epoch + 1, last_epoch
-    if given.epoch == old.last_epoch:  # A retry: nobody else has asked since, that would have set it to None.
-        if old.producer_epoch > LAST_EPOCH:  # The fence took the last one of this id.
+    if producer.epoch == old.last_epoch:  # a retry; a new producer would have reset last_epoch to None
+        if old.producer_epoch > LAST_EPOCH:  # fencing used this id's final epoch
             return fresh_id(), 0, old.last_epoch
         return old.producer_id, old.producer_epoch, old.last_epoch
-    raise Refused(ErrorCode.PRODUCER_FENCED, f"epoch {given.epoch}, but {old.producer_epoch} is the newest")
+    raise Refused(ErrorCode.PRODUCER_FENCED, f"epoch {producer.epoch} is not the current epoch {old.producer_epoch}")
 
 
-def check(old: Transaction | None, given: Producer) -> Transaction:
-    """Refuse who is not, or no longer, the producer of this id."""
-    if old is None or given.id != old.producer_id:
-        raise Refused(ErrorCode.INVALID_PRODUCER_ID_MAPPING, f"producer id {given.id} is not its own")
-    if given.epoch != old.producer_epoch:
-        raise Refused(ErrorCode.PRODUCER_FENCED, f"epoch {given.epoch}, but {old.producer_epoch} is the newest")
+def check(old: Transaction | None, producer: Producer) -> Transaction:
+    """Return *old* if *producer* has the current id and epoch. Otherwise raise TransactionError."""
+    if old is None or producer.id != old.producer_id:
+        raise Refused(
+            ErrorCode.INVALID_PRODUCER_ID_MAPPING, f"producer id {producer.id} is not assigned to this transactional id"
+        )
+    if producer.epoch != old.producer_epoch:
+        raise Refused(
+            ErrorCode.PRODUCER_FENCED, f"epoch {producer.epoch} is not the current epoch {old.producer_epoch}"
+        )
     return old
 
 
 def add(
-    old: Transaction | None, given: Producer, partitions: Iterable[TopicPartition], version: int, now_ms: int
+    old: Transaction | None, producer: Producer, partitions: Iterable[TopicPartition], version: int, now_ms: int
 ) -> Transaction:
-    """AddPartitionsToTxn, AddOffsetsToTxn, or Produce of version 2. Gives *old* itself when nothing changes."""
-    old = check(old, given)
+    """Add partitions, explicitly or through Produce in transaction version 2. Return *old* if nothing changes."""
+    old = check(old, producer)
     if old.deciding:
-        raise _busy()
+        raise _concurrent_error()
     if old.state is State.ONGOING:
         joined = old.partitions.union(partitions)
         if len(joined) == len(old.partitions):
             return old
-        return _step(old, State.ONGOING, now_ms, partitions=joined, client_version=version)
-    return _step(
+        return _transition(old, State.ONGOING, now_ms, partitions=joined, client_version=version)
+    return _transition(
         old, State.ONGOING, now_ms, partitions=frozenset(partitions), started_ms=now_ms, client_version=version
     )
 
 
-def verify(old: Transaction | None, given: Producer, partitions: Iterable[TopicPartition]) -> set[TopicPartition]:
-    """Those of *partitions* that are not in the transaction of *given*."""
-    old = check(old, given)
+def verify(old: Transaction | None, producer: Producer, partitions: Iterable[TopicPartition]) -> set[TopicPartition]:
+    """Return the *partitions* that are not part of the producer's transaction."""
+    old = check(old, producer)
     if old.deciding:
-        raise _busy()
+        raise _concurrent_error()
     return set(partitions) - old.partitions
 
 
 def end(
-    old: Transaction | None, given: Producer, *, commit: bool, version: int, fresh_id: FreshId, now_ms: int
+    old: Transaction | None, producer: Producer, *, commit: bool, version: int, fresh_id: FreshId, now_ms: int
 ) -> Transaction:
-    """EndTxn. Gives *old* itself when a retry asks for what is done already."""
+    """Apply EndTxn. Return *old* if the request is a retry of one that has completed."""
     if version >= TV2:
-        retry = old is not None and _is_retried_end(old, given)
+        retry = old is not None and _is_retried_end(old, producer)
         if old is None or not retry:
-            old = check(old, given)
+            old = check(old, producer)
             if old.deciding:
-                raise Refused(ErrorCode.PRODUCER_FENCED, "the end of this transaction has raised the epoch already")
+                raise Refused(ErrorCode.PRODUCER_FENCED, "ending this transaction has already bumped the epoch")
     else:
-        old, retry = check(old, given), True
+        old, retry = check(old, producer), True
     if old.state is State.ONGOING:
         return _prepare(old, commit, version, fresh_id, now_ms)
     if (old.deciding or old.decided) and retry:
         if old.commits is not commit:
-            raise _wrong(old)
+            raise _state_error(old)
         if old.deciding:
-            raise _busy()
+            raise _concurrent_error()
         return old
     if commit or version < TV2:
-        raise _wrong(old)
-    # Nothing was written, but the epoch goes up: batches that are still on their way come too late.
+        raise _state_error(old)
+    # Abort an empty transaction. The epoch bump fences any batches that are still in flight.
     return _prepare(replace(old, started_ms=now_ms, partitions=frozenset()), commit, version, fresh_id, now_ms)
 
 
-def _is_retried_end(old: Transaction, given: Producer) -> bool:
-    """The answer to an end of version 2 was lost: *given* is who the producer was before it."""
+def _is_retried_end(old: Transaction, producer: Producer) -> bool:
+    """Return whether *producer* is the identity from before a version 2 EndTxn, whose response was lost."""
     if old.client_version < TV2 or not (old.deciding or old.decided):
         return False
-    raised = given.id == old.producer_id and given.epoch + 1 == old.producer_epoch
+    raised = producer.id == old.producer_id and producer.epoch + 1 == old.producer_epoch
     if old.producer_epoch > LAST_EPOCH and old.next_producer_id is None:
-        return False  # A fence took the last epoch: nobody may go on with it.
-    switched = given.id == old.previous_producer_id and given.epoch == LAST_EPOCH and old.producer_epoch == 0
+        return False  # fencing used the final epoch, which no producer may have
+    switched = producer.id == old.previous_producer_id and producer.epoch == LAST_EPOCH and old.producer_epoch == 0
     return raised or switched
 
 
@@ -172,49 +176,49 @@ def _prepare(old: Transaction, commit: bool, version: int, fresh_id: FreshId, no
         changes |= {"producer_epoch": min(old.producer_epoch + 1, MAX_EPOCH), "last_epoch": old.producer_epoch}
         if old.producer_epoch >= LAST_EPOCH:
             changes["next_producer_id"] = fresh_id()
-    return _step(old, State.PREPARE_COMMIT if commit else State.PREPARE_ABORT, now_ms, **changes)
+    return _transition(old, State.PREPARE_COMMIT if commit else State.PREPARE_ABORT, now_ms, **changes)
 
 
 def fence(old: Transaction, now_ms: int) -> Transaction:
-    """Abort what goes on: a time-out, or InitProducerId. Its batches that are still on their way come too late.
+    """Abort the open transaction on a timeout or InitProducerId. The epoch bump fences batches in flight.
 
-    As in Kafka 4.3 its producer may ask for the new epoch (InitProducerId with the old one), until another producer is
-    given a newer one.
+    As in Kafka 4.3, the producer can get the new epoch by sending InitProducerId with its old one, until another
+    producer is given a newer one.
     """
     epoch = min(old.producer_epoch + 1, MAX_EPOCH)
     changes = {"producer_epoch": epoch, "last_epoch": old.producer_epoch, "client_version": TV2}
-    return _step(old, State.PREPARE_ABORT, now_ms, **changes)
+    return _transition(old, State.PREPARE_ABORT, now_ms, **changes)
 
 
 def complete(old: Transaction, now_ms: int) -> Transaction:
-    """Every marker is written."""
+    """Move to the COMPLETE state after all markers have been written."""
     state = State.COMPLETE_COMMIT if old.commits else State.COMPLETE_ABORT
     changes: dict[str, Any] = {"partitions": frozenset(), "next_producer_id": None}
     if old.next_producer_id is not None:
         changes |= {"producer_id": old.next_producer_id, "producer_epoch": 0}
-    return _step(old, state, now_ms, **changes)
+    return _transition(old, state, now_ms, **changes)
 
 
-def timed_out(found: Transaction, now_ms: int) -> bool:
-    """Whether the clock must end it."""
-    began_ms = found.changed_ms if found.started_ms is None else found.started_ms
-    return found.state is State.ONGOING and now_ms - began_ms > found.timeout_ms
+def timed_out(txn: Transaction, now_ms: int) -> bool:
+    """Return whether an open transaction has exceeded its timeout."""
+    began_ms = txn.changed_ms if txn.started_ms is None else txn.started_ms
+    return txn.state is State.ONGOING and now_ms - began_ms > txn.timeout_ms
 
 
-def expired(found: Transaction, now_ms: int, unused_ms: int) -> bool:
-    """Whether nobody has used the id for *unused_ms*; one that writes, or is being ended, stays."""
-    idle = found.state is State.EMPTY or found.decided
-    return idle and now_ms - found.changed_ms >= unused_ms
+def expired(txn: Transaction, now_ms: int, unused_ms: int) -> bool:
+    """Return whether the id has been idle for *unused_ms*. One with an unfinished transaction never expires."""
+    idle = txn.state is State.EMPTY or txn.decided
+    return idle and now_ms - txn.changed_ms >= unused_ms
 
 
-def _step(old: Transaction, state: State, now_ms: int, **changes: Any) -> Transaction:
-    # Each record names the producer id of the one before it (recorded).
+def _transition(old: Transaction, state: State, now_ms: int, **changes: Any) -> Transaction:
+    # As in Kafka, every record carries the producer id of the previous one.
     return replace(old, state=state, changed_ms=now_ms, previous_producer_id=old.producer_id, **changes)
 
 
-def _busy() -> Refused:
-    return Refused(ErrorCode.CONCURRENT_TRANSACTIONS, "the last transaction is still being ended")
+def _concurrent_error() -> Refused:
+    return Refused(ErrorCode.CONCURRENT_TRANSACTIONS, "the previous transaction is still completing")
 
 
-def _wrong(old: Transaction) -> Refused:
-    return Refused(ErrorCode.INVALID_TXN_STATE, f"it is {old.state.name}")
+def _state_error(old: Transaction) -> Refused:
+    return Refused(ErrorCode.INVALID_TXN_STATE, f"the request is invalid in transaction state {old.state.name}")

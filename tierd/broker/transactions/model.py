@@ -1,4 +1,4 @@
-"""What the coordinator keeps of one transactional id, and which state may follow which."""
+"""The metadata of a transactional id, and the valid transitions between its states."""
 
 from dataclasses import dataclass
 from enum import IntEnum
@@ -9,7 +9,7 @@ from tierd.base.ids import TopicPartition
 
 
 class State(IntEnum):
-    """Values are stored (`__transaction_state`, recorded)."""
+    """Transaction states, with the values that Kafka stores in `__transaction_state`."""
 
     EMPTY = 0
     ONGOING = 1
@@ -19,7 +19,7 @@ class State(IntEnum):
     COMPLETE_ABORT = 5
 
 
-_DECIDED: Final = frozenset({State.COMPLETE_COMMIT, State.COMPLETE_ABORT})
+_COMPLETE: Final = frozenset({State.COMPLETE_COMMIT, State.COMPLETE_ABORT})
 NEXT: Final = MappingProxyType(
     {
         State.EMPTY: frozenset({State.ONGOING, State.PREPARE_ABORT}),
@@ -30,46 +30,46 @@ NEXT: Final = MappingProxyType(
         State.COMPLETE_ABORT: frozenset({State.EMPTY, State.ONGOING, State.PREPARE_ABORT}),
     }
 )
-"""An abort without any partition (version 2) goes straight to PREPARE_ABORT."""
+"""In transaction version 2, aborting an empty transaction goes directly to PREPARE_ABORT."""
 
 
 def may_become(old: State, new: State) -> bool:
-    return new is old or new in NEXT[old]  # repeating a step is a retry, not a fault
+    return new is old or new in NEXT[old]  # a retry may repeat a state
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Transaction:
-    """One transactional id, as stored. Epochs are those that batches carry."""
+    """The state of one transactional id. The epochs are those that record batches carry."""
 
     producer_id: int
     producer_epoch: int
     timeout_ms: int
     state: State = State.EMPTY
     partitions: frozenset[TopicPartition] = frozenset()
-    """Where the transaction wrote, or will; `__consumer_offsets` partitions too."""
+    """The partitions added to the transaction, including those of `__consumer_offsets`."""
     changed_ms: int
     started_ms: int | None = None
     previous_producer_id: int | None = None
-    """The producer id of the record before this one: another one just after epochs ran out."""
+    """The producer id in the previous record. It differs only right after the epochs were exhausted."""
     client_version: int = 0
-    """2: the client speaks version 2 (epoch raised by every end, partitions added by Produce); 0: it does not."""
+    """The client's transaction version: 2 for KIP-890, otherwise 0."""
     next_producer_id: int | None = None
-    """The id that the end of this transaction switches to, its epochs being used up."""
+    """The producer id that takes over when this transaction completes, because the epochs are exhausted."""
     last_epoch: int | None = None
-    """The epoch from which its holder came to this one; None when it was given to somebody new. Not stored."""
+    """The same producer's previous epoch, or None if this epoch went to a new producer. Not persisted."""
 
     @property
     def deciding(self) -> bool:
-        """The outcome is durable, markers are being written."""
+        """Whether the outcome is durable and the markers are still being written."""
         return self.state in (State.PREPARE_COMMIT, State.PREPARE_ABORT)
 
     @property
     def decided(self) -> bool:
-        return self.state in _DECIDED
+        return self.state in _COMPLETE
 
     @property
     def told(self) -> tuple[int, int]:
-        """Producer id and epoch that its client goes on with."""
+        """The producer id and epoch that the client must use next."""
         if self.next_producer_id is not None:
             return self.next_producer_id, 0
         return self.producer_id, self.producer_epoch

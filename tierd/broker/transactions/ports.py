@@ -1,4 +1,4 @@
-"""What the transaction coordinator needs of the broker (`StateLog`, `Markers`), and what it gives (`Verifier`)."""
+"""Interfaces between the transaction coordinator and the broker: the state log, markers and verification."""
 
 from collections.abc import Awaitable, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple, Protocol
@@ -11,48 +11,47 @@ STATE_TOPIC: Final = "__transaction_state"
 
 
 class StateLog(OwnLog, Protocol):
-    """The topic `__transaction_state`. Loop thread only."""
+    """The topic `__transaction_state`. Event loop thread only."""
 
     def count(self) -> int | None:
-        """Its number of partitions; None while it does not exist."""
+        """Return the partition count, or None if the topic does not exist yet."""
 
     async def ensure(self) -> int:
-        """Its number of partitions; makes the topic when it is not there. Raises TierdError."""
+        """Create the topic if necessary and return its partition count. May raise TierdError."""
 
     def append(self, partition: int, batch: bytes, *, durable: bool) -> Awaitable[None] | None:
-        """Append one batch; what to await until it is as safe as the settings ask for, None when it is already.
+        """Append a batch. Return an awaitable for its configured durability, or None if no wait is needed.
 
-        *durable*: on the disk, whatever the settings ask for. Raises TierdError, and so does the waiting.
+        *durable* forces an fsync regardless of the settings. The call and the awaitable may raise TierdError.
         """
 
 
 class Marker(NamedTuple):
-    """How a producer's transaction ends."""
+    """A transaction marker: the control record that commits or aborts a producer's transaction."""
 
     producer_id: int
     producer_epoch: int
     coordinator_epoch: int
     commit: bool
     raised: bool = False
-    """The end has raised the producer's epoch: a transaction that is open must be older."""
+    """Whether ending the transaction bumped the epoch, so that any open transaction must have an older one."""
     decided: bool = False
-    """This node's coordinator has decided it: no coordinator's epoch, a tool's say, keeps it out."""
+    """Whether this node's coordinator sent it. A higher coordinator epoch, as from a tool, does not fence it."""
 
 
 class Markers(Protocol):
-    """Ends a transaction where its records are: user topics and `__consumer_offsets` alike."""
+    """Writes transaction markers to user topics and to `__consumer_offsets`."""
 
     async def write(self, marker: Marker, partitions: Iterable[TopicPartition]) -> Mapping[TopicPartition, ErrorCode]:
-        """Append *marker* to each of *partitions*; answered when it is as durable as the topics ask for.
+        """Append *marker* to each partition, and return once it is as durable as each topic requires.
 
-        May be repeated: it is, after a crash, and for every partition whose answer was an error. A topic that was
-        deleted answers UNKNOWN_TOPIC_OR_PARTITION, one where a later epoch has written INVALID_PRODUCER_EPOCH: both
-        count as done. Every other error is tried again.
+        The call is repeated after a crash and for partitions that failed. UNKNOWN_TOPIC_OR_PARTITION (deleted topic)
+        and INVALID_PRODUCER_EPOCH (a newer epoch has written) count as success; all other errors are retried.
         """
 
 
 class Question(NamedTuple):
-    """Whether a producer's transaction has these partitions."""
+    """Asks whether a producer's open transaction includes these partitions."""
 
     transactional_id: str
     producer_id: int
@@ -61,23 +60,22 @@ class Question(NamedTuple):
 
 
 class Verifier(Protocol):
-    """What Produce and TxnOffsetCommit ask before they append. Loop thread only.
+    """Verifies transactional writes for Produce and TxnOffsetCommit (KIP-890). Event loop thread only.
 
-    Append before the next await: until then the transaction goes on and its markers come after what is appended.
+    The caller must append before its next await. This guarantees that the append precedes the transaction's markers.
     """
 
-    def covers(self, question: Question) -> bool:
-        """Whether all the partitions are in the ongoing transaction of exactly this producer: no need for `verify`."""
+    def covers(self, query: Question) -> bool:
+        """Return True if this producer's open transaction has all the partitions, so that `verify` is not needed."""
 
-    async def verify(self, question: Question, *, add: bool) -> Mapping[TopicPartition, ErrorCode]:
-        """Those of the partitions that must not be written to, and why; empty: append to all (KIP-890).
+    async def verify(self, query: Question, *, add: bool) -> Mapping[TopicPartition, ErrorCode]:
+        """Return an error code for each partition that must not be written to.
 
-        *add*: the client speaks TV2 (Produce 12, TxnOffsetCommit 5 and above), so the partitions become part of the
-        transaction, durably, before this returns. Otherwise the client has added them before.
+        Set *add* for transaction version 2 (from Produce 12 and TxnOffsetCommit 5): the partitions are then durably
+        added to the transaction. Otherwise the client must have added them already.
 
-        Codes, as Kafka's coordinator gives them: INVALID_PRODUCER_ID_MAPPING, PRODUCER_FENCED,
-        CONCURRENT_TRANSACTIONS (the last one is still being ended), TRANSACTION_ABORTABLE (not added before),
-        COORDINATOR_NOT_AVAILABLE, COORDINATOR_LOAD_IN_PROGRESS. Older versions of Produce know fewer: the caller
-        translates (PRODUCER_FENCED to INVALID_PRODUCER_EPOCH, TRANSACTION_ABORTABLE to INVALID_TXN_STATE below version
-        11, what can be retried to NOT_ENOUGH_REPLICAS below 12).
+        The codes are those of Kafka's coordinator: INVALID_PRODUCER_ID_MAPPING, PRODUCER_FENCED,
+        CONCURRENT_TRANSACTIONS (the previous transaction is still completing), TRANSACTION_ABORTABLE (not added),
+        COORDINATOR_NOT_AVAILABLE and COORDINATOR_LOAD_IN_PROGRESS. The caller converts them for older clients with
+        `translate_error`.
         """

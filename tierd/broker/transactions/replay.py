@@ -1,4 +1,4 @@
-"""What one partition of `__transaction_state` says, read from its first batch to its last. Pure; runs in a thread."""
+"""Rebuilds transaction metadata by replaying a partition of `__transaction_state`. Does no I/O; runs in a thread."""
 
 from collections.abc import Iterator
 
@@ -10,33 +10,33 @@ from tierd.storage.records import Record
 
 
 class TransactionReplay:
-    """Feed whole batches in order; then `found` is what holds, by transactional id."""
+    """Call `feed` with complete batches in log order. `transactions` then holds the current state by id."""
 
     def __init__(self, where: str) -> None:
         self.where = where
         self.found: dict[str, Transaction] = {}
         self.damaged: dict[str, str] = {}
-        """Ids whose last record cannot be decoded, and why: an older one says nothing about them."""
-        self._nameless: list[str] = []
+        """The error for each id whose latest record cannot be decoded. Its older records are not a safe substitute."""
+        self._key_errors: list[str] = []
 
     @property
     def wrong(self) -> Iterator[str]:
-        """What could not be decoded, a line each."""
-        yield from self._nameless
-        for transactional_id, why in self.damaged.items():
-            yield f"{why}; transactional id {transactional_id!r} is not served, the others are"
+        """One message for each record that could not be decoded."""
+        yield from self._key_errors
+        for transactional_id, problem in self.damaged.items():
+            yield f"{problem}; only transactional id {transactional_id!r} is unavailable"
 
     def feed(self, chunk: bytes | memoryview) -> None:
-        """Raises DamagedRecords."""
+        """Apply the batches in *chunk*. Raise an error if a batch is corrupt."""
         for header, record in sound_records(chunk, self.where):
             if not header.control and record.key is not None:
-                self._take(record, bytes(record.key))
+                self._apply_record(record, bytes(record.key))
 
-    def _take(self, record: Record, raw_key: bytes) -> None:
+    def _apply_record(self, record: Record, raw_key: bytes) -> None:
         try:
             key = decode_key(raw_key, self.where)
         except CorruptFile as error:
-            self._nameless.append(f"offset {record.offset}: {error.reason}; the record is passed over")
+            self._key_errors.append(f"offset {record.offset}: {error.reason}; the record is skipped")
             return
         if key is None:
             return

@@ -1,7 +1,7 @@
-"""Transactional ids in memory and in `__transaction_state`: one change after the other for each id.
+"""Holds transaction metadata in memory and persists it to `__transaction_state`. Changes to an id are serialized.
 
-What is in memory is as durable as the settings of the topic, and of the partitions written to, ask for. A partition of
-the topic is read on first use; until then, and when it cannot be read, its ids do not exist here.
+A change is visible only once it is as durable as that topic and the transaction's partitions require. Each partition of
+the topic is loaded on first use. Its ids are unavailable until then, or if it cannot be read.
 """
 
 import asyncio
@@ -28,39 +28,39 @@ from tierd.wire.errors import ErrorCode
 
 log = logging.getLogger(__name__)
 
-_GRACE_S: Final = 1.0
-_TOMBSTONES: Final = 16
-"""In one batch: ids may be long."""
+_CLOSE_TIMEOUT_S: Final = 1.0
+_TOMBSTONES_PER_BATCH: Final = 16
+"""Tombstones per batch. The number is small because ids can be long."""
 
 Decide = Callable[[Transaction | None, int], Transaction]
-"""The new value, of the old one and the time (wall clock, ms). Raises Refused when it cannot be."""
+"""Computes the new metadata from the old one and the wall-clock time in ms. May raise TransactionError."""
 
 _T = TypeVar("_T")
 
 
 @dataclass(slots=True, eq=False)
 class Entry:
-    """One transactional id."""
+    """The in-memory entry of one transactional id."""
 
     id: str
     partition: int
-    """Of the topic."""
+    """The id's partition of `__transaction_state`."""
     value: Transaction | None = None
-    """Durable; None while the first record is being written."""
+    """The durable state, or None while the first record is being written."""
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     ending: "asyncio.Task[None] | None" = None
-    """Writes the markers of a decided transaction."""
+    """The task that writes the markers of a prepared transaction."""
 
 
 class TryAgain(Refused):
-    """The topic is not there, or cannot be read or written now; the client looks again later."""
+    """`__transaction_state` is missing, unreadable or unwritable. The client retries later."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(ErrorCode.COORDINATOR_NOT_AVAILABLE, reason)
 
 
 class Store:
-    """Loop thread only."""
+    """Loads, changes and removes transaction metadata. Event loop thread only."""
 
     def __init__(
         self,
@@ -73,14 +73,11 @@ class Store:
         broken: Callable[[BaseException], None],
         legacy_values: bool = False,
     ) -> None:
-        """*memory_bytes* is what clients may make all ids take, as `_weight` counts it.
-
-        *on_disk* says whether what is acknowledged for a partition is on the disk. *changed* hears of every new value,
-        those that were read too; *broken* of an error that nobody expected.
-        """
+        """*memory_bytes* limits the estimated memory of all ids. *on_disk* returns whether a partition fsyncs before it
+        acknowledges. *changed* receives every new or loaded value, and *broken* any unexpected error."""
         self.entries: dict[str, Entry] = {}
         self._damaged: dict[str, str] = {}
-        """Ids of which nobody knows what holds, and why."""
+        """The error for each id that is unavailable because its latest record cannot be decoded."""
         self._failures = Doubling()
         self._held_bytes = 0
         self._memory_bytes = memory_bytes
@@ -88,66 +85,66 @@ class Store:
         self._legacy_values = legacy_values
         self._clock = clock
         self._on_disk = on_disk
-        self._tell = changed
+        self._on_changed = changed
         self._loading = Loading(self._load, clock)
         self._ongoing = Ongoing(broken, expected=(Refused,))
 
     async def find(self, transactional_id: str) -> Transaction | None:
-        """What is known of the id. Raises TryAgain."""
+        """Return the id's metadata, if it exists. May raise StateLogUnavailable."""
         await self._partition(transactional_id)
         entry = self.entries.get(transactional_id)
         return None if entry is None else entry.value
 
     async def load_all(self) -> None:
-        """Raises TryAgain when a partition cannot be read; the others have been read then."""
+        """Load every partition. If some fail, load the others and then raise StateLogUnavailable."""
         first: TryAgain | None = None
         for index in range(self._log.count() or 0):
             try:
-                await self._loaded(index)
+                await self._ensure_loaded(index)
             except TryAgain as error:
                 first = first or error
         if first is not None:
             raise first
 
     async def change(self, transactional_id: str, decide: Decide) -> Transaction:
-        """The value that *decide* makes of the old one, once it is durable. Raises Refused.
+        """Apply *decide* and return the new metadata once it is durable. May raise TransactionError.
 
-        Not given up half-way when the client goes away: log and memory must agree.
+        The change completes even if the caller is cancelled, so that the log and memory stay consistent.
         """
         index = await self._partition(transactional_id)
         return await self._ongoing.whole(self._change(transactional_id, index, decide))
 
     def forget(self, entries: Iterable[Entry]) -> None:
-        """Write tombstones. Does not wait for the disk: an id whose tombstone is lost is forgotten again."""
+        """Remove ids by writing tombstones, without fsync: an id whose tombstone is lost just expires again."""
         by_partition: dict[int, list[Entry]] = {}
         for entry in entries:
             by_partition.setdefault(entry.partition, []).append(entry)
-        for index, gone in by_partition.items():
-            for start in range(0, len(gone), _TOMBSTONES):
-                self._forget(index, gone[start : start + _TOMBSTONES])
+        for index, batch in by_partition.items():
+            for start in range(0, len(batch), _TOMBSTONES_PER_BATCH):
+                self._remove_batch(index, batch[start : start + _TOMBSTONES_PER_BATCH])
 
     def own(self, work: Coroutine[Any, Any, _T]) -> "asyncio.Task[_T]":
-        """Run *work* whoever waits for it; `close` waits."""
+        """Run *work* as a background task that `close` waits for."""
         return self._ongoing.begin(work)
 
     async def close(self) -> None:
-        """Let what is being written be written, but not for long: a disk that fails may never say so."""
+        """Wait for writes in progress, but only briefly, because a failing disk can hang."""
         self._loading.close()
-        await self._ongoing.settle(_GRACE_S)
+        await self._ongoing.settle(_CLOSE_TIMEOUT_S)
 
     async def _partition(self, transactional_id: str) -> int:
-        """The partition of the topic that has the id; it has been read then. Raises TryAgain."""
+        """Load the partition that holds the id and return its index. May raise StateLogUnavailable."""
         try:
             count = await self._log.ensure()
         except (TierdError, OSError) as error:
             raise TryAgain(f"{STATE_TOPIC}: {error}") from error
         index = partition_of(transactional_id, count)
-        await self._loaded(index)
-        if (why := self._damaged.get(transactional_id)) is not None:
-            raise TryAgain(f"{STATE_TOPIC}-{index}: {why}")
+        await self._ensure_loaded(index)
+        if (reason := self._damaged.get(transactional_id)) is not None:
+            raise TryAgain(f"{STATE_TOPIC}-{index}: {reason}")
         return index
 
-    async def _loaded(self, index: int) -> None:
+    async def _ensure_loaded(self, index: int) -> None:
         try:
             await self._loading.get(index)
         except (TierdError, OSError) as error:
@@ -159,40 +156,40 @@ class Store:
             await read_all(self._log, index, replay, "transactional ids")
         except (TierdError, OSError) as error:
             if (times := self._failures.failed(replay.where)) is not None:
-                facts = {"partition": replay.where, "error": str(error), "times": times}
-                log.error("transactions not readable", extra=facts)
+                details = {"partition": replay.where, "error": str(error), "times": times}
+                log.error("cannot load transactions", extra=details)
             raise
-        for why in replay.wrong:
-            log.error("transaction not readable", extra={"partition": replay.where, "error": why})
+        for reason in replay.wrong:
+            log.error("cannot decode transaction record", extra={"partition": replay.where, "error": reason})
         self._failures.well(replay.where)
         self._damaged.update(replay.damaged)
         for transactional_id, value in replay.found.items():
             entry = self.entries[transactional_id] = Entry(transactional_id, index)
             self._set(entry, value)
         if replay.found:
-            log.info("transactions read", extra={"partition": replay.where, "ids": len(replay.found)})
+            log.info("transactions loaded", extra={"partition": replay.where, "ids": len(replay.found)})
 
     async def _change(self, transactional_id: str, index: int, decide: Decide) -> Transaction:
         while True:
             entry = self.entries.setdefault(transactional_id, Entry(transactional_id, index))
             async with entry.lock:
                 if self.entries.get(transactional_id) is not entry:
-                    continue  # Forgotten while we waited for our turn.
+                    continue  # the id expired while this task waited for the lock
                 try:
-                    return await self._decided(entry, decide)
+                    return await self._apply(entry, decide)
                 finally:
                     if entry.value is None:
                         del self.entries[transactional_id]
 
-    async def _decided(self, entry: Entry, decide: Decide) -> Transaction:
+    async def _apply(self, entry: Entry, decide: Decide) -> Transaction:
         old = entry.value
         try:
             value = decide(old, self._clock.now_ms())
             if value is not old:
                 assert old is None or may_become(old.state, value.state), (old, value)
-                self._check_room(entry, value)
+                self._check_memory(entry, value)
                 rows = [(entry.id, encode_transaction(value, legacy=self._legacy_values))]
-                written = self._append(entry.partition, rows, durable=self._must_be_on_disk(value))
+                written = self._append(entry.partition, rows, durable=self._needs_fsync(value))
                 if written is not None:
                     await written
                 self._set(entry, value)
@@ -202,43 +199,43 @@ class Store:
             raise TryAgain(f"{STATE_TOPIC}-{entry.partition}: {error}") from error
         return value
 
-    def _check_room(self, entry: Entry, value: Transaction) -> None:
-        growth_bytes = _weight(entry.id, value) - _weight(entry.id, entry.value)
+    def _check_memory(self, entry: Entry, value: Transaction) -> None:
+        growth_bytes = _memory_of(entry.id, value) - _memory_of(entry.id, entry.value)
         if growth_bytes > 0 and self._held_bytes + growth_bytes > self._memory_bytes:
-            reason = f"transactional ids take {self._held_bytes} bytes, the limit is tierd.transactions.memory.bytes"
-            log.warning("transaction refused", extra={"transactional_id": entry.id, "why": reason})
+            reason = f"transactional ids use {self._held_bytes} bytes; raise tierd.transactions.memory.bytes"
+            log.warning("transaction rejected", extra={"transactional_id": entry.id, "why": reason})
             raise Refused(ErrorCode.POLICY_VIOLATION, reason)
 
     def _set(self, entry: Entry, value: Transaction) -> None:
-        self._held_bytes += _weight(entry.id, value) - _weight(entry.id, entry.value)
+        self._held_bytes += _memory_of(entry.id, value) - _memory_of(entry.id, entry.value)
         entry.value = value
-        self._tell(entry, value)
+        self._on_changed(entry, value)
 
-    def _must_be_on_disk(self, value: Transaction) -> bool:
-        """No decision may be less durable than what it decides on; no epoch that was given out may be given again."""
+    def _needs_fsync(self, value: Transaction) -> bool:
+        """A state change must be as durable as the transaction's data, and an issued epoch must never be reissued."""
         return value.state is State.EMPTY or any(map(self._on_disk, value.partitions))
 
     def _append(
         self, index: int, rows: Iterable[tuple[str, bytes | None]], *, durable: bool = False
     ) -> Awaitable[None] | None:
-        """One batch; a value of None forgets the id. Raises TierdError, OSError."""
+        """Append *rows* as one batch; a value of None is a tombstone. May raise TierdError or OSError."""
         now_ms = self._clock.now_ms()
         records = [Record(offset, now_ms, encode_key(name), value) for offset, (name, value) in enumerate(rows)]
         return self._log.append(index, bytes(encode_batch(records)), durable=durable)
 
-    def _forget(self, index: int, entries: Sequence[Entry]) -> None:
+    def _remove_batch(self, index: int, entries: Sequence[Entry]) -> None:
         try:
             self._append(index, [(entry.id, None) for entry in entries])
         except (TierdError, OSError) as error:
-            log.warning("unused transactional ids stay", extra={"partition": index, "why": str(error)})
+            log.warning("cannot remove expired transactional ids", extra={"partition": index, "why": str(error)})
             return
         for entry in entries:
-            self._held_bytes -= _weight(entry.id, entry.value)
+            self._held_bytes -= _memory_of(entry.id, entry.value)
             del self.entries[entry.id]
 
 
-def _weight(transactional_id: str, value: Transaction | None) -> int:
-    """Bytes of memory, generously: an id, its entry and its value; a partition with its topic's name."""
+def _memory_of(transactional_id: str, value: Transaction | None) -> int:
+    """Return a generous estimate of the memory of an id, its metadata and its partitions."""
     if value is None:
         return 0
     return 1024 + 4 * len(transactional_id) + sum(160 + len(tp.topic) for tp in value.partitions)

@@ -50,7 +50,7 @@ class World:
         owned = NOTHING if epoch == JOINING else self.reading[member_id]
         asked = Beat(member_id=member_id, epoch=epoch, topics=topics, owned=owned, rebalance_timeout_ms=1000)
         try:
-            self.become(beaten(self.state, asked, self.layout, nothing, most_members=100, look=True))
+            self.become(beaten(self.state, asked, self.layout, nothing, max_members=100, refresh=True))
         except Refused as error:
             self.refusals.add(error.code)
             self.reading[member_id], self.epochs[member_id] = NOTHING, JOINING

@@ -1,1 +1,1 @@
-"""The consumer group protocol of KIP-848: members only send heartbeats, the broker says who reads what."""
+"""State and rules of KIP-848 consumer groups, in which members only send heartbeats and the broker assigns."""

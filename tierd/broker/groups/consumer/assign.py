@@ -1,4 +1,4 @@
-"""Who reads what: Kafka's two server-side assignors, `uniform` (the default) and `range`. Pure."""
+"""Kafka's two server-side partition assignors: `uniform` (the default) and `range`."""
 
 import heapq
 from collections import Counter
@@ -9,118 +9,124 @@ from tierd.broker.groups.consumer.model import NOTHING, ConsumerMember, Layouts,
 
 Members = Mapping[str, ConsumerMember]
 Assignment = dict[str, Places]
-Held = dict[str, set[Place]]
-Readers = Mapping[tuple[Place, ...], list[str]]
-"""All partitions of a topic, and who may read them."""
+Draft = dict[str, set[Place]]
+Subscribers = Mapping[tuple[Place, ...], list[str]]
+"""For each topic, maps the tuple of its partitions to the ids of the members that subscribe to it."""
 
 
 def assignor_of(members: Members) -> str:
-    """The assignor that most of those who name one want, of equals the first by name."""
+    """Return the assignor that most members request. Ties are broken alphabetically."""
     named = sorted(member.assignor for member in members.values() if member.assignor)
     return Counter(named).most_common(1)[0][0] if named else DEFAULT
 
 
-def assign(members: Members, before: Mapping[str, Places], layouts: Layouts) -> Assignment:
-    """What each member is to read, when *before* is what it was to read so far."""
-    held = ASSIGNORS[assignor_of(members)](members, before, _readers(members, layouts))
-    return {member_id: frozenset(places) for member_id, places in held.items()}
+def assign(members: Members, previous: Mapping[str, Places], layouts: Layouts) -> Assignment:
+    """Compute the target assignment. *previous* is the last one."""
+    assignment = ASSIGNORS[assignor_of(members)](members, previous, _subscribers(members, layouts))
+    return {member_id: frozenset(tps) for member_id, tps in assignment.items()}
 
 
-def _readers(members: Members, layouts: Layouts) -> Readers:
+def _subscribers(members: Members, layouts: Layouts) -> Subscribers:
     topics: dict[str, list[str]] = {}
     for member_id in sorted(members):
         for topic in members[member_id].reads:
             topics.setdefault(topic, []).append(member_id)
-    found = {}
+    by_topic = {}
     for topic in sorted(topics):
         layout = layouts(topic)
         if layout is not None:
-            found[tuple((layout.topic_id, n) for n in range(layout.partitions))] = topics[topic]
-    return found
+            by_topic[tuple((layout.topic_id, n) for n in range(layout.partitions))] = topics[topic]
+    return by_topic
 
 
-def _uniform(members: Members, before: Mapping[str, Places], readers: Readers) -> Held:
-    """As even as subscriptions allow, and otherwise as it was."""
-    alike = len({member.reads for member in members.values()}) <= 1
-    held = _kept_shares(members, before, readers) if alike else _kept(members, before, readers)
-    taken = set().union(*held.values())
-    for places, able in readers.items():
-        _hand_out([place for place in places if place not in taken], able, held)
-    # Each move makes the loads more alike: the moves come to an end.
-    while not alike and any([_even_out(frozenset(places), able, held) for places, able in readers.items()]):
+def _uniform(members: Members, previous: Mapping[str, Places], subscribers: Subscribers) -> Draft:
+    """Balance the partitions as evenly as the subscriptions allow, and otherwise keep the previous assignment."""
+    homogeneous = len({member.reads for member in members.values()}) <= 1
+    assignment = (
+        _keep_shares(members, previous, subscribers)
+        if homogeneous
+        else _keep_subscribed(members, previous, subscribers)
+    )
+    taken = set().union(*assignment.values())
+    for tps, eligible in subscribers.items():
+        _distribute([tp for tp in tps if tp not in taken], eligible, assignment)
+    # This terminates because every move reduces the imbalance.
+    while not homogeneous and any(
+        [_even_out(frozenset(tps), eligible, assignment) for tps, eligible in subscribers.items()]
+    ):
         pass
-    return held
+    return assignment
 
 
-def _kept_shares(members: Members, before: Mapping[str, Places], readers: Readers) -> Held:
-    """All read the same topics: each keeps what it had, up to its share."""
-    every = {place for places in readers for place in places}
-    share, more = divmod(len(every), max(len(members), 1))
-    held: Held = {}
+def _keep_shares(members: Members, previous: Mapping[str, Places], subscribers: Subscribers) -> Draft:
+    """When all subscriptions are equal, let each member keep its previous partitions up to its even share."""
+    all_partitions = {tp for tps in subscribers for tp in tps}
+    share, extra = divmod(len(all_partitions), max(len(members), 1))
+    assignment: Draft = {}
     for member_id in sorted(members):
-        had = sorted(before.get(member_id, NOTHING) & every)
-        if more and len(had) > share:
-            more -= 1
-            held[member_id] = set(had[: share + 1])
+        owned = sorted(previous.get(member_id, NOTHING) & all_partitions)
+        if extra and len(owned) > share:
+            extra -= 1
+            assignment[member_id] = set(owned[: share + 1])
         else:
-            held[member_id] = set(had[:share])
-    return held
+            assignment[member_id] = set(owned[:share])
+    return assignment
 
 
-def _kept(members: Members, before: Mapping[str, Places], readers: Readers) -> Held:
-    held: Held = {member_id: set() for member_id in sorted(members)}
-    for places, able in readers.items():
-        topic = frozenset(places)
-        for member_id in able:
-            held[member_id] |= before.get(member_id, NOTHING) & topic
-    return held
+def _keep_subscribed(members: Members, previous: Mapping[str, Places], subscribers: Subscribers) -> Draft:
+    assignment: Draft = {member_id: set() for member_id in sorted(members)}
+    for tps, eligible in subscribers.items():
+        topic = frozenset(tps)
+        for member_id in eligible:
+            assignment[member_id] |= previous.get(member_id, NOTHING) & topic
+    return assignment
 
 
-def _hand_out(free: list[Place], able: list[str], held: Held) -> None:
-    """Each to who has least."""
-    loads = [(len(held[member_id]), member_id) for member_id in able] if free else []
+def _distribute(free: list[Place], eligible: list[str], assignment: Draft) -> None:
+    """Assign each free partition to the subscriber that has the fewest."""
+    loads = [(len(assignment[member_id]), member_id) for member_id in eligible] if free else []
     heapq.heapify(loads)
-    for place in free:
+    for tp in free:
         load, member_id = loads[0]
-        held[member_id].add(place)
+        assignment[member_id].add(tp)
         heapq.heapreplace(loads, (load + 1, member_id))
 
 
-def _even_out(topic: Places, able: list[str], held: Held) -> bool:
-    """Move partitions of one topic from who has most to who has least, until they are within one; whether any moved."""
-    moves = False
-    while holders := [member_id for member_id in able if not topic.isdisjoint(held[member_id])]:
-        most = max(holders, key=lambda member_id: len(held[member_id]))
-        least = min(able, key=lambda member_id: len(held[member_id]))
-        if len(held[most]) - len(held[least]) <= 1:
+def _even_out(topic: Places, eligible: list[str], assignment: Draft) -> bool:
+    """Move a topic's partitions from the most to the least loaded subscriber until within one. Return if any moved."""
+    changed = False
+    while holders := [member_id for member_id in eligible if not topic.isdisjoint(assignment[member_id])]:
+        most = max(holders, key=lambda member_id: len(assignment[member_id]))
+        least = min(eligible, key=lambda member_id: len(assignment[member_id]))
+        if len(assignment[most]) - len(assignment[least]) <= 1:
             break
-        moved = max(held[most] & topic)
-        held[most].remove(moved)
-        held[least].add(moved)
-        moves = True
-    return moves
+        moved = max(assignment[most] & topic)
+        assignment[most].remove(moved)
+        assignment[least].add(moved)
+        changed = True
+    return changed
 
 
-def _by_range(members: Members, before: Mapping[str, Places], readers: Readers) -> Held:
-    """Topic by topic: its partitions cut into as many runs as it has readers, static members first."""
+def _by_range(members: Members, previous: Mapping[str, Places], subscribers: Subscribers) -> Draft:
+    """Split each topic into one contiguous range of partitions per subscriber, ordering static members first."""
 
     def rank(member_id: str) -> tuple[bool, str]:
         instance = members[member_id].instance_id
         return instance is None, instance or member_id
 
-    held: Held = {member_id: set() for member_id in members}
-    for places, able in readers.items():
-        share, more = divmod(len(places), len(able))
+    assignment: Draft = {member_id: set() for member_id in members}
+    for tps, eligible in subscribers.items():
+        share, extra = divmod(len(tps), len(eligible))
         first = 0
-        for number, member_id in enumerate(sorted(able, key=rank)):
-            stop = first + share + (number < more)
-            held[member_id].update(places[first:stop])
+        for number, member_id in enumerate(sorted(eligible, key=rank)):
+            stop = first + share + (number < extra)
+            assignment[member_id].update(tps[first:stop])
             first = stop
-    return held
+    return assignment
 
 
 DEFAULT: Final = "uniform"
-ASSIGNORS: Final[Mapping[str, Callable[[Members, Mapping[str, Places], Readers], Held]]] = {
+ASSIGNORS: Final[Mapping[str, Callable[[Members, Mapping[str, Places], Subscribers], Draft]]] = {
     "uniform": _uniform,
     "range": _by_range,
 }

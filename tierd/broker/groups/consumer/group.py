@@ -1,4 +1,4 @@
-"""One consumer group in memory: its state, and until when each member is believed. Loop thread only."""
+"""A KIP-848 group in memory: its current state, its members' deadlines and its offset commit checks."""
 
 from collections.abc import Iterable
 
@@ -6,67 +6,67 @@ from tierd.broker.groups.consumer.model import ConsumerState, MemberState, Place
 from tierd.broker.groups.consumer.rules import without
 from tierd.wire.errors import ErrorCode
 
-_KNOWS_EPOCHS_FROM = 9
-"""OffsetCommit: before, there is no word for an epoch that is over."""
-_OLDER = (ErrorCode.STALE_MEMBER_EPOCH, ErrorCode.ILLEGAL_GENERATION)
-"""What is said of such an epoch, the second to members of the classic protocol."""
-_GROUP_BYTES, _MEMBER_BYTES, _PLACE_BYTES, _TOPIC_BYTES = 2048, 2048, 200, 120
-"""What they take in memory, generously; names beside it."""
+_MEMBER_EPOCH_VERSION = 9
+"""The first version of OffsetCommit that can return STALE_MEMBER_EPOCH."""
+_STALE_ERRORS = (ErrorCode.STALE_MEMBER_EPOCH, ErrorCode.ILLEGAL_GENERATION)
+"""The errors for an outdated epoch, for KIP-848 and classic members respectively."""
+_GROUP_BYTES, _MEMBER_BYTES, _PARTITION_BYTES, _TOPIC_BYTES = 2048, 2048, 200, 120
+"""Generous memory estimates, excluding the lengths of names."""
 
 
 def held_bytes(state: ConsumerState) -> int:
-    """What a group takes in memory in that state."""
+    """Estimate the memory usage of a group in *state*."""
     members, target = state.members.values(), state.target.values()
-    places = sum(len(member.assigned) + len(member.revoking) for member in members) + sum(map(len, target))
+    partitions = sum(len(member.assigned) + len(member.revoking) for member in members) + sum(map(len, target))
     topics = sum(_TOPIC_BYTES + len(topic) for member in members for topic in (*member.reads, member.pattern or ""))
-    said = sum(
+    protocols = sum(
         _TOPIC_BYTES + len(name) + len(metadata)
         for member in members
         if member.classic is not None
         for name, metadata in member.classic.protocols
     )
-    return _GROUP_BYTES + len(members) * _MEMBER_BYTES + places * _PLACE_BYTES + topics + said
+    return _GROUP_BYTES + len(members) * _MEMBER_BYTES + partitions * _PARTITION_BYTES + topics + protocols
 
 
 class ConsumerGroup:
-    """Times are monotonic milliseconds."""
+    """A KIP-848 group. Times are monotonic milliseconds unless stated otherwise. Event loop thread only."""
 
     def __init__(self, group_id: str, state: ConsumerState, *, session_ms: int, now_ms: int, wall_ms: int) -> None:
-        """Members that were read from the log get a whole session to be heard of again."""
+        """Each member of *state* gets a full session timeout to send a heartbeat."""
         self.id = group_id
         self.state = state
         self.emptied_ms = wall_ms
-        """Wall clock: since when at least nobody is in it."""
+        """Wall-clock time at which the last member left or, if later, the group was loaded."""
         self.looked_ms: int | None = None
-        """When somebody last looked whether its topics have changed."""
+        """When the group last checked its subscribed topics for changes."""
         self.counted_bytes = 0
-        """What of the memory of all groups is put down to this one."""
+        """The bytes that `GroupMemory` currently charges to this group."""
         self.armed_ms: int | None = None
-        """For whoever calls `overdue`: the time for which that is arranged."""
+        """The time for which the next call of `expired_members` is scheduled."""
         self._measured: tuple[ConsumerState, int] | None = None
         self._session_ms = session_ms
         self.wake_ms: int | None = None
-        """When `overdue` is to be asked at the latest: deadlines mostly move back, so that it may be too early."""
-        self._deadlines = {member_id: now_ms + self._session_of(member_id) for member_id in state.members}
+        """The latest time to call `expired_members`. It may be early, because heartbeats extend deadlines."""
+        self._deadlines = {member_id: now_ms + self._session_timeout_ms(member_id) for member_id in state.members}
         self._revoke_by: dict[str, tuple[int, Places]] = {}
-        """Members that must give up partitions: (time, which they must have given up by then)."""
+        """The deadline and the partitions of each member that must revoke some."""
         self._join_by: dict[str, int] = {}
-        """Members of the classic protocol that have been told to join again."""
+        """The deadline of each classic member that must rejoin."""
         for member_id in state.members:
-            self._time_revocation(member_id, now_ms)
+            self._track_revocation(member_id, now_ms)
         self._set_wake()
 
     def _set_wake(self) -> None:
         revocations = (time for time, _ in self._revoke_by.values())
         self.wake_ms = min([*self._deadlines.values(), *revocations, *self._join_by.values()], default=None)
 
-    def _soon(self, deadline_ms: int) -> int:
+    def _wake_by(self, deadline_ms: int) -> int:
         if self.wake_ms is None or deadline_ms < self.wake_ms:
             self.wake_ms = deadline_ms
         return deadline_ms
 
     def become(self, state: ConsumerState, now_ms: int, wall_ms: int, *, heard: str | None = None) -> None:
-        """Take the state that was written; *heard* is the member whose heartbeat led to it."""
+        """Install a state that has been persisted. *heard* is the member whose heartbeat produced it."""
         if self.state.members and not state.members:
             self.emptied_ms = wall_ms
         self.state = state
@@ -77,86 +77,84 @@ class ConsumerGroup:
         if heard is not None and heard in state.members:
             self._join_by.pop(heard, None)
             self.hear(heard, now_ms)
-            self._time_revocation(heard, now_ms)
+            self._track_revocation(heard, now_ms)
 
     def hear(self, member_id: str, now_ms: int) -> None:
-        """A sign of life that changes nothing else."""
-        self._deadlines[member_id] = self._soon(now_ms + self._session_of(member_id))
+        self._deadlines[member_id] = self._wake_by(now_ms + self._session_timeout_ms(member_id))
 
     def call_back(self, member_id: str, now_ms: int) -> None:
-        """A member of the classic protocol is told to join again: it has its rebalance time-out for that."""
+        """Start the rebalance timeout within which a classic member must rejoin, unless it is already running."""
         if member_id not in self._join_by:
             wait_ms = max(self.state.members[member_id].rebalance_timeout_ms, 0)
-            self._join_by[member_id] = self._soon(now_ms + wait_ms)
+            self._join_by[member_id] = self._wake_by(now_ms + wait_ms)
 
-    def _session_of(self, member_id: str) -> int:
+    def _session_timeout_ms(self, member_id: str) -> int:
         classic = self.state.members[member_id].classic
         return self._session_ms if classic is None else classic.session_timeout_ms
 
-    def _time_revocation(self, member_id: str, now_ms: int) -> None:
+    def _track_revocation(self, member_id: str, now_ms: int) -> None:
         member = self.state.members[member_id]
         if member.state is not MemberState.UNREVOKED:
             self._revoke_by.pop(member_id, None)
         elif self._revoke_by.get(member_id, (0, None))[1] != member.revoking:
-            self._revoke_by[member_id] = self._soon(now_ms + max(member.rebalance_timeout_ms, 0)), member.revoking
+            self._revoke_by[member_id] = self._wake_by(now_ms + max(member.rebalance_timeout_ms, 0)), member.revoking
 
     def overdue(self, now_ms: int) -> set[str]:
-        """Members that were silent for a session, or took too long to do what they were told to."""
+        """Return the members whose session expired or that missed a deadline to revoke partitions or rejoin."""
         self._set_wake()
-        silent = {member_id for member_id, time in self._deadlines.items() if time <= now_ms}
+        expired = {member_id for member_id, time in self._deadlines.items() if time <= now_ms}
         slow = {member_id for member_id, (time, _) in self._revoke_by.items() if time <= now_ms}
-        return silent | slow | {member_id for member_id, time in self._join_by.items() if time <= now_ms}
+        return expired | slow | {member_id for member_id, time in self._join_by.items() if time <= now_ms}
 
     def without(self, member_ids: set[str]) -> ConsumerState:
         return without(self.state, member_ids)
 
     def held_bytes(self) -> int:
-        """What it takes in memory."""
         return self.counted_bytes + self.growth_bytes(self.state)
 
     def growth_bytes(self, state: ConsumerState) -> int:
-        """What it takes more in *state* than is put down to it."""
+        """Return how much the group's memory usage in *state* exceeds its current charge."""
         if self._measured is None or self._measured[0] is not state:
             self._measured = state, held_bytes(state)
         return self._measured[1] - self.counted_bytes
 
-    def may_commit(self, member_id: str, epoch: int, version: int, places: Iterable[Place]) -> ErrorCode:
-        """Whether offsets of *places* may be committed under that identity with OffsetCommit of that version.
+    def may_commit(self, member_id: str, epoch: int, version: int, partitions: Iterable[Place]) -> ErrorCode:
+        """Check that the member may commit offsets for *partitions* with this version of OffsetCommit.
 
-        An older epoch will do for what the member has held since then: its answer crossed the commit.
+        An older epoch is accepted for partitions owned since that epoch: the commit raced with a heartbeat response.
         """
         if epoch < 0 and not self.state.members:
-            return ErrorCode.NONE  # an administrator
+            return ErrorCode.NONE  # an admin client
         member = self.state.members.get(member_id)
-        if member is not None and member.classic is None and version < _KNOWS_EPOCHS_FROM:
+        if member is not None and member.classic is None and version < _MEMBER_EPOCH_VERSION:
             return ErrorCode.UNSUPPORTED_VERSION
-        error = self._check(member_id, epoch)
-        if error in _OLDER and self._held_since(member_id, epoch, places):
+        error = self._check_epoch(member_id, epoch)
+        if error in _STALE_ERRORS and self._has_owned_since(member_id, epoch, partitions):
             return ErrorCode.NONE
         return error
 
-    def _held_since(self, member_id: str, epoch: int, places: Iterable[Place]) -> bool:
+    def _has_owned_since(self, member_id: str, epoch: int, partitions: Iterable[Place]) -> bool:
         member = self.state.members[member_id]
-        return 0 < epoch < member.epoch and all(member.since.get(place, member.epoch) <= epoch for place in places)
+        return 0 < epoch < member.epoch and all(member.since.get(tp, member.epoch) <= epoch for tp in partitions)
 
     def may_commit_in_transaction(self, member_id: str, epoch: int) -> ErrorCode:
-        """The same for TxnOffsetCommit, in whose older versions a producer cannot say which member it commits for."""
+        """Check a TxnOffsetCommit. Its older versions carry no member id and are always accepted."""
         if epoch < 0 and not member_id:
             return ErrorCode.NONE
-        error = self._check(member_id, epoch)
+        error = self._check_epoch(member_id, epoch)
         return ErrorCode.ILLEGAL_GENERATION if error is ErrorCode.STALE_MEMBER_EPOCH else error
 
     def may_fetch(self, member_id: str | None, epoch: int) -> ErrorCode:
-        """Whether offsets may be asked for under that identity; who gives none may always."""
-        return ErrorCode.NONE if member_id is None and epoch < 0 else self._check(member_id or "", epoch)
+        """Check that the member may fetch offsets. A request without a member id is always accepted."""
+        return ErrorCode.NONE if member_id is None and epoch < 0 else self._check_epoch(member_id or "", epoch)
 
-    def _check(self, member_id: str, epoch: int) -> ErrorCode:
+    def _check_epoch(self, member_id: str, epoch: int) -> ErrorCode:
         member = self.state.members.get(member_id)
         if member is None:
             return ErrorCode.UNKNOWN_MEMBER_ID
-        wrong = ErrorCode.STALE_MEMBER_EPOCH if member.classic is None else ErrorCode.ILLEGAL_GENERATION
-        return ErrorCode.NONE if epoch == member.epoch else wrong
+        stale = ErrorCode.STALE_MEMBER_EPOCH if member.classic is None else ErrorCode.ILLEGAL_GENERATION
+        return ErrorCode.NONE if epoch == member.epoch else stale
 
     def reads(self, topic: str) -> bool:
-        """Whether a member subscribes to it."""
+        """Return whether any member subscribes to *topic*."""
         return any(topic in member.reads for member in self.state.members.values())

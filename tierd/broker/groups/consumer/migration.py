@@ -1,8 +1,7 @@
-"""A group that goes from one protocol to the other while its members are in it (KIP-848, both ways). Pure.
+"""Online upgrade of a classic group to the KIP-848 protocol, and the downgrade back.
 
-The first member of the consumer protocol takes a group of the classic one along: its members stay, with the generation
-as their epoch and what they read as their assignment. When the last such member has gone, the others are a classic
-group again.
+A classic group is upgraded when the first KIP-848 member joins. Its members stay, with the generation as their epoch
+and their current partitions as their assignment. It is downgraded when the last KIP-848 member leaves.
 """
 
 from collections.abc import Callable
@@ -25,24 +24,24 @@ from tierd.broker.groups.vote import common_protocols
 from tierd.wire.errors import ErrorCode
 
 TopicName = Callable[[Uuid], str | None]
-"""None: there is no topic of that id."""
+"""Returns the name of a topic id, or None if there is no such topic."""
 
 
 def taken_along(group: Group, layouts: Layouts) -> ConsumerState:
-    """A classic group as one of the consumer protocol. Raises Refused when its members are not consumers."""
+    """Convert a classic group to KIP-848 state. Raise ConsumerGroupError if its members are not consumers."""
     if group.protocol_type != CONSUMER:
         raise Refused(ErrorCode.GROUP_ID_NOT_FOUND, f"Group {group.id} is not a consumer group.")
     try:
-        members = {member.id: _taken(member, group, layouts) for member in group.members.values()}
+        members = {member.id: _upgrade_member(member, group, layouts) for member in group.members.values()}
     except NotUnderstood as error:
-        raise Refused(ErrorCode.GROUP_ID_NOT_FOUND, f"Group {group.id} can not be taken along: {error}") from error
+        raise Refused(ErrorCode.GROUP_ID_NOT_FOUND, f"Cannot upgrade group {group.id}: {error}") from error
     epoch = group.generation
     target = {member.id: member.assigned for member in members.values()}
     state = ConsumerState(epoch=epoch, assignment_epoch=epoch, members=members, target=target)
     return replace(state, topics_hash=topics_hash(state, layouts))
 
 
-def _taken(member: Member, group: Group, layouts: Layouts) -> ConsumerMember:
+def _upgrade_member(member: Member, group: Group, layouts: Layouts) -> ConsumerMember:
     chosen = member.metadata(group.protocol) if group.protocol is not None else member.protocols[0][1]
     assigned = places_of(read_assignment(member.assignment), layouts)
     return ConsumerMember(
@@ -60,23 +59,23 @@ def _taken(member: Member, group: Group, layouts: Layouts) -> ConsumerMember:
     )
 
 
-def places_of(reading: Reading, layouts: Layouts) -> Places:
-    """By topic ids; topics that are gone are left out."""
-    found = ((layouts(topic), partitions) for topic, partitions in reading.items())
-    return frozenset((layout.topic_id, n) for layout, partitions in found if layout is not None for n in partitions)
+def places_of(by_topic: Reading, layouts: Layouts) -> Places:
+    """Convert topic names to topic ids, omitting deleted topics."""
+    pairs = ((layouts(topic), partitions) for topic, partitions in by_topic.items())
+    return frozenset((layout.topic_id, n) for layout, partitions in pairs if layout is not None for n in partitions)
 
 
 def given_back(state: ConsumerState, generation: int, name_of: TopicName) -> StoredGroup:
-    """The classic group that a group is again whose members all speak that protocol. They are to join anew.
+    """Convert a group that has only classic members to a classic group record.
 
-    *generation* is the epoch that they know: not the one that began when the last of the others left.
+    *generation* is the epoch that those members know, not the one that began when the last KIP-848 member left.
     """
     protocol = common(state)[0]
-    members = tuple(_given(member, protocol, name_of) for member in state.members.values())
+    members = tuple(_downgrade_member(member, protocol, name_of) for member in state.members.values())
     return StoredGroup(CONSUMER, generation, protocol, members[0].id, members)
 
 
-def _given(member: ConsumerMember, protocol: str, name_of: TopicName) -> StoredMember:
+def _downgrade_member(member: ConsumerMember, protocol: str, name_of: TopicName) -> StoredMember:
     assert member.classic is not None
     return StoredMember(
         member.id,
@@ -91,7 +90,7 @@ def _given(member: ConsumerMember, protocol: str, name_of: TopicName) -> StoredM
 
 
 def assignment_of(member: ConsumerMember, name_of: TopicName) -> bytes:
-    """What a SyncGroup of the member is answered."""
+    """Encode a classic member's assignment for its SyncGroup response."""
     assert member.classic is not None
     version = read_subscription(member.classic.protocols[0][1]).version
     named = ((name_of(topic_id), partition) for topic_id, partition in member.assigned)
@@ -99,11 +98,11 @@ def assignment_of(member: ConsumerMember, name_of: TopicName) -> bytes:
 
 
 def common(state: ConsumerState, *, but: str | None = None) -> list[str]:
-    """The names of what all classic members speak, *but* one; in the order of the first."""
-    spoken = [
+    """Return the protocols that all classic members except *but* support, in the first member's order."""
+    supported = [
         tuple(name for name, _ in member.classic.protocols)
         for member in state.members.values()
         if member.classic is not None and member.id != but
     ]
-    shared = common_protocols(spoken)
-    return [name for name in (spoken[0] if spoken else ()) if name in shared]
+    shared = common_protocols(supported)
+    return [name for name in (supported[0] if supported else ()) if name in shared]

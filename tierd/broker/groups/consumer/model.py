@@ -1,6 +1,6 @@
-"""Values of the consumer protocol (KIP-848): what members say, what is kept of a group, what is refused.
+"""Value types of the KIP-848 protocol: heartbeats, members and group state.
 
-All are immutable: a step makes a new state, and what is to be written is the difference between the two.
+All are immutable. Each step produces a new state, and the difference from the old one is written to the log.
 """
 
 from collections.abc import Callable, Mapping
@@ -15,23 +15,22 @@ from tierd.broker.groups.ports import Layout
 from tierd.wire.errors import ErrorCode
 
 Place = tuple[Uuid, int]
-"""Topic id and partition."""
 Places = frozenset[Place]
 NOTHING: Final[Places] = frozenset()
 
 JOINING, LEAVING, AWAY = 0, -1, -2
-"""Member epochs that say so; AWAY is a static member that will be back."""
+"""Special member epochs in a heartbeat. The last is a static member that leaves temporarily."""
 
 
 Layouts = Callable[[str], Layout | None]
-"""Looks a topic up by its name."""
+"""Looks up a topic by name."""
 
 Matching = Callable[[str], frozenset[str]]
-"""The topics that match a pattern now."""
+"""Returns the topics that currently match a subscription regex."""
 
 
 class Refused(TierdError):
-    """The member may not do that; *code* tells it what to do about it."""
+    """A request was rejected. *code* is returned to the client."""
 
     def __init__(self, code: ErrorCode, message: str) -> None:
         super().__init__(message)
@@ -39,18 +38,18 @@ class Refused(TierdError):
 
 
 class MemberState(IntEnum):
-    """How far a member has come towards its target; the values are stored."""
+    """A member's progress towards its target assignment. The values are persisted."""
 
     STABLE = 0
     UNREVOKED = 1
-    """It must give up partitions before anything else."""
+    """The member must revoke partitions before it can proceed."""
     UNRELEASED = 2
-    """It waits for partitions that others have not given up yet."""
+    """The member is waiting for other members to release partitions."""
 
 
 @dataclass(frozen=True, slots=True)
 class Classic:
-    """What a member says of itself that still speaks the classic protocol, in a group that has come to this one."""
+    """The session timeout and protocols of a classic member in a KIP-848 group."""
 
     session_timeout_ms: int
     protocols: Protocols
@@ -58,7 +57,7 @@ class Classic:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Beat:
-    """A ConsumerGroupHeartbeat request, or a JoinGroup of the classic protocol. None: not changed since the last."""
+    """A ConsumerGroupHeartbeat request, or a converted JoinGroup. A field that is None is unchanged."""
 
     member_id: str
     epoch: int
@@ -69,7 +68,7 @@ class Beat:
     rebalance_timeout_ms: int | None = None
     topics: frozenset[str] | None = None
     pattern: str | None = None
-    """Empty: none any more."""
+    """An empty string removes the regex subscription."""
     assignor: str | None = None
     owned: Places | None = None
     classic: Classic | None = None
@@ -77,7 +76,7 @@ class Beat:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ConsumerMember:
-    """A member as it is stored."""
+    """A member of a KIP-848 group."""
 
     id: str
     instance_id: str | None = None
@@ -86,27 +85,27 @@ class ConsumerMember:
     client_host: str = ""
     rebalance_timeout_ms: int = -1
     topics: frozenset[str] = frozenset()
-    """Those that it names."""
+    """The topics subscribed to by name."""
     pattern: str | None = None
-    """It reads the topics that match this, too."""
+    """The subscription regex, which adds to `topics`."""
     matched: frozenset[str] | None = None
-    """Which those are; None: nobody has looked since a start."""
+    """The topics that match the regex, or None if it has not been resolved since startup."""
     assignor: str | None = None
     epoch: int = 0
     previous_epoch: int = 0
-    """What it may still send when the answer with the new one was lost."""
+    """Still accepted from the member, in case the response with the new epoch was lost."""
     state: MemberState = MemberState.STABLE
     assigned: Places = NOTHING
     revoking: Places = NOTHING
-    """No longer assigned, but it may still be reading them."""
+    """Partitions that are no longer assigned but that the member may still be consuming."""
     since: Mapping[Place, int] = field(default_factory=dict)
-    """In which epoch each place that it holds was assigned."""
+    """The epoch in which each assigned or revoking partition was assigned."""
     classic: Classic | None = None
-    """Set while it speaks the classic protocol; its generation is the epoch then."""
+    """Set if the member uses the classic protocol. Its generation is then `epoch`."""
 
     @property
     def reads(self) -> frozenset[str]:
-        """The topics that it subscribes to, named or matched."""
+        """All subscribed topics, by name or by regex."""
         if self.topics and self.matched:
             return self.topics | self.matched
         return self.topics or self.matched or frozenset()
@@ -114,19 +113,19 @@ class ConsumerMember:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ConsumerState:
-    """A group as it is stored. The assignment lags behind the epoch until the next heartbeat."""
+    """The persisted state of a KIP-848 group. The assignment epoch lags behind `epoch` until the next heartbeat."""
 
     epoch: int = 0
     topics_hash: int = 0
-    """Of the topics that members subscribe to, as they were when the epoch began."""
+    """Hash of the subscribed topics' metadata at the start of the epoch."""
     assignment_epoch: int = 0
     members: Mapping[str, ConsumerMember] = field(default_factory=dict)
     target: Mapping[str, Places] = field(default_factory=dict)
-    """By member id: what it is to read in the end."""
+    """The target assignment, by member id."""
 
     @property
     def name(self) -> str:
-        """Kafka's word for where the group is."""
+        """The group state as Kafka names it."""
         if not self.members:
             return "Empty"
         if self.epoch > self.assignment_epoch:
@@ -136,12 +135,12 @@ class ConsumerState:
 
     @property
     def is_classic(self) -> bool:
-        """Whether all its members speak the classic protocol: then it is to become a classic group."""
+        """Whether the group has only classic members, and so should be downgraded."""
         return bool(self.members) and all(member.classic is not None for member in self.members.values())
 
     @property
     def topics(self) -> frozenset[str]:
-        """What its members subscribe to."""
+        """The union of the members' subscribed topics."""
         return frozenset().union(*(member.reads for member in self.members.values()))
 
     def by_instance(self, instance_id: str) -> ConsumerMember | None:

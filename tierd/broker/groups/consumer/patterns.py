@@ -1,4 +1,4 @@
-"""Subscriptions by pattern (KIP-848, in RE2's syntax): which topics match now. What is known of a name stays so."""
+"""Resolves KIP-848 subscription regexes (RE2 syntax) to topic names, and caches the results."""
 
 from collections.abc import Callable
 from typing import Final
@@ -8,20 +8,18 @@ from tierd.broker.groups.ports import Topics
 from tierd.broker.pattern import BadPattern, Pattern
 from tierd.wire.errors import ErrorCode
 
-_MOST_PATTERNS: Final = 10_000
-"""Of which is kept what they match."""
-_MOST_MATCHED: Final = 500_000
-"""Names that all of these match together."""
+_MAX_PATTERNS: Final = 10_000
+"""Maximum number of cached regexes."""
+_MAX_MATCHED_NAMES: Final = 500_000
+"""Maximum total number of matching topic names in the cache."""
 
 
 def check_pattern(pattern: str) -> None:
-    """Raises Refused."""
+    """Raise ConsumerGroupError if *pattern* is not a valid regular expression."""
     try:
         Pattern(pattern)
     except BadPattern as error:
-        raise Refused(
-            ErrorCode.INVALID_REGULAR_EXPRESSION, f"SubscribedTopicRegex is not understood: {error}"
-        ) from error
+        raise Refused(ErrorCode.INVALID_REGULAR_EXPRESSION, f"SubscribedTopicRegex is invalid: {error}") from error
 
 
 def _compiled(pattern: str) -> Pattern | None:
@@ -32,54 +30,55 @@ def _compiled(pattern: str) -> Pattern | None:
 
 
 class Patterns:
-    """Matches all topics that there are; of each pattern only those that are new. Loop thread only."""
+    """An LRU cache of regex matches. A regex is run only against topics that are new to it. Event loop thread only."""
 
     def __init__(self, topics: Topics) -> None:
         self._topics = topics
         self._names: frozenset[str] = frozenset()
-        self._ready: dict[str, tuple[frozenset[str], frozenset[str]]] = {}
-        """By pattern, the one not asked for longest first: the names that were looked at, and those that match."""
-        self._held = 0
-        """Names in what they match."""
+        self._cache: dict[str, tuple[frozenset[str], frozenset[str]]] = {}
+        """For each regex, least recently used first: the topic names that were tested, and those that matched."""
+        self._matched_count = 0
 
     def matching(self, sees: Callable[[str], bool]) -> Matching:
-        """Gives the topics that match a pattern as a whole, as far as somebody *sees* them. For one turn of the loop:
-        names are looked up once, however many members have a pattern."""
-        found: dict[str, frozenset[str]] = {}
+        """Return a resolver for the topics that fully match a regex and pass *sees*. It lists the topics only once,
+        however many members use a regex, so it is valid only until the next await."""
+        resolved: dict[str, frozenset[str]] = {}
 
         def topics(pattern: str) -> frozenset[str]:
-            if not found:
-                self._look()
-            if pattern not in found:
-                matched = self._matched(pattern)
-                seen = frozenset(filter(sees, matched))
-                found[pattern] = seen if len(seen) < len(matched) else matched  # shared by members alike
-            return found[pattern]
+            if not resolved:
+                self._refresh_names()
+            if pattern not in resolved:
+                matched = self._resolve(pattern)
+                visible = frozenset(filter(sees, matched))
+                resolved[pattern] = visible if len(visible) < len(matched) else matched  # share the set where possible
+            return resolved[pattern]
 
         return topics
 
-    def _look(self) -> None:
+    def _refresh_names(self) -> None:
         names = frozenset(self._topics.names())
         if names != self._names:
-            for pattern in [pattern for pattern, (seen, _) in self._ready.items() if seen is not self._names]:
-                self._forget(pattern)  # nobody has asked since the names changed before
+            for pattern in [pattern for pattern, (tested, _) in self._cache.items() if tested is not self._names]:
+                self._pop(pattern)  # unused since the previous change of the topic list
             self._names = names
 
-    def _matched(self, pattern: str) -> frozenset[str]:
-        """None for one that is not understood: another broker may have let a member in with it."""
-        seen, matched = self._forget(pattern)
-        if seen is not self._names:
-            fresh, program = self._names - seen, _compiled(pattern)
+    def _resolve(self, pattern: str) -> frozenset[str]:
+        """An invalid regex matches nothing. It can come from a log written by a broker that accepted it."""
+        tested, matched = self._pop(pattern)
+        if tested is not self._names:
+            untested, program = self._names - tested, _compiled(pattern)
             if program is not None:
-                matched = (matched & self._names).union(name for name in fresh if program.matches(name))
-        while self._ready and (len(self._ready) >= _MOST_PATTERNS or self._held + len(matched) > _MOST_MATCHED):
-            self._forget(next(iter(self._ready)))
-        self._ready[pattern] = self._names, matched
-        self._held += len(matched)
+                matched = (matched & self._names).union(name for name in untested if program.matches(name))
+        while self._cache and (
+            len(self._cache) >= _MAX_PATTERNS or self._matched_count + len(matched) > _MAX_MATCHED_NAMES
+        ):
+            self._pop(next(iter(self._cache)))
+        self._cache[pattern] = self._names, matched
+        self._matched_count += len(matched)
         return matched
 
-    def _forget(self, pattern: str) -> tuple[frozenset[str], frozenset[str]]:
-        """What was known of it."""
-        known = self._ready.pop(pattern, (frozenset[str](), frozenset[str]()))
-        self._held -= len(known[1])
+    def _pop(self, pattern: str) -> tuple[frozenset[str], frozenset[str]]:
+        """Remove and return the regex's cache entry, which is empty if there was none."""
+        known = self._cache.pop(pattern, (frozenset[str](), frozenset[str]()))
+        self._matched_count -= len(known[1])
         return known

@@ -1,4 +1,4 @@
-"""One member's way from what it reads to what it is to read: first give up, then wait for others, then take. Pure."""
+"""Moves a member towards its target assignment: revoke, wait for other members to release, then assign."""
 
 from collections.abc import Iterable
 from dataclasses import replace
@@ -9,10 +9,10 @@ from tierd.broker.groups.consumer.model import NOTHING, ConsumerMember, MemberSt
 def reconciled(
     member: ConsumerMember, target: Places, epoch: int, owned: Places | None, others: Iterable[ConsumerMember]
 ) -> ConsumerMember:
-    """The member after a heartbeat in which it said that it still reads *owned* (None: as before).
+    """Return the member after a heartbeat that reported the partitions *owned* (None if unchanged).
 
-    *target* is what it is to read in assignment *epoch*. A partition that any of *others* may still be reading is not
-    assigned: that nobody reads a partition twice is the point of the protocol.
+    *target* is its target assignment in *epoch*. A partition that any of *others* may still be consuming is not
+    assigned yet, so that it never has two owners.
     """
     match member.state:
         case MemberState.STABLE:
@@ -23,17 +23,17 @@ def reconciled(
                 return member
         case MemberState.UNRELEASED:
             pass
-    kept, given_up = member.assigned & target, member.assigned - target
-    if given_up and (owned is None or not owned.isdisjoint(given_up)):
-        return _moved(member, member.epoch, MemberState.UNREVOKED, kept, given_up)
+    kept, to_revoke = member.assigned & target, member.assigned - target
+    if to_revoke and (owned is None or not owned.isdisjoint(to_revoke)):
+        return _updated(member, member.epoch, MemberState.UNREVOKED, kept, to_revoke)
     missing = target - kept
-    taken = held_of(missing, others) if missing else NOTHING
-    state = MemberState.UNRELEASED if taken else MemberState.STABLE
-    return _moved(member, epoch, state, target - taken, NOTHING)
+    unreleased = held_of(missing, others) if missing else NOTHING
+    state = MemberState.UNRELEASED if unreleased else MemberState.STABLE
+    return _updated(member, epoch, state, target - unreleased, NOTHING)
 
 
 def held_of(wanted: Places, others: Iterable[ConsumerMember]) -> Places:
-    """Those of *wanted* that somebody may still be reading."""
+    """Return the partitions in *wanted* that one of *others* may still be consuming."""
     taken: set[Place] = set()
     for other in others:
         for held in (other.assigned, other.revoking):
@@ -42,9 +42,9 @@ def held_of(wanted: Places, others: Iterable[ConsumerMember]) -> Places:
     return frozenset(taken)
 
 
-def _moved(
+def _updated(
     member: ConsumerMember, epoch: int, state: MemberState, assigned: Places, revoking: Places
 ) -> ConsumerMember:
-    since = {place: member.since.get(place, epoch) for place in assigned | revoking}
+    since = {tp: member.since.get(tp, epoch) for tp in assigned | revoking}
     moved = replace(member, state=state, assigned=assigned, revoking=revoking, since=since)
     return moved if epoch == member.epoch else replace(moved, epoch=epoch, previous_epoch=member.epoch)

@@ -1,7 +1,7 @@
-"""What a heartbeat does to a group (KIP-848): state and heartbeat in, new state out. Pure.
+"""The KIP-848 state transitions: pure functions from a group state and a heartbeat to a new state.
 
-Whoever leaves or subscribes to something else than before raises the group's epoch; so does a topic that changes. The
-next heartbeat then makes a new assignment for that epoch, and each member comes to it with its own heartbeats.
+The group epoch increases when a member leaves, a subscription changes or a subscribed topic changes. The next heartbeat
+computes the target assignment for that epoch, and each member converges on it through its own heartbeats.
 """
 
 import hashlib
@@ -26,75 +26,75 @@ from tierd.wire.errors import ErrorCode
 
 
 def beaten(
-    state: ConsumerState, beat: Beat, layouts: Layouts, matching: Matching, *, most_members: int, look: bool
+    state: ConsumerState, beat: Beat, layouts: Layouts, matching: Matching, *, max_members: int, refresh: bool
 ) -> ConsumerState:
-    """The group after the heartbeat of a member that is in it or joins; *look* whether topics have changed, too.
+    """Return the state after a heartbeat or join. If *refresh* is set, also check for changed topics.
 
-    Raises Refused.
+    Raise ConsumerGroupError if the heartbeat is rejected.
     """
-    state = _with(state, beat, most_members)
+    state = _ensure_member(state, beat, max_members)
     before = state.members[beat.member_id]
-    member = _told(before, beat)
-    told = replace(state, members={**state.members, member.id: member}) if member != before else state
-    changed = _wants(member) != _wants(before)
-    if look or changed:
-        told, moved_topics = _matched(told, matching)
-        member, changed = told.members[member.id], changed or moved_topics
-    seen = topics_hash(told, layouts) if look or changed else told.topics_hash
-    if changed or seen != told.topics_hash or not told.epoch:
-        told = replace(told, epoch=told.epoch + 1, topics_hash=seen)
-    if told.epoch > told.assignment_epoch:
-        told = replace(told, assignment_epoch=told.epoch, target=assign(told.members, told.target, layouts))
-    others = (other for other in told.members.values() if other.id != member.id)
-    target = told.target.get(member.id, NOTHING)
-    moved = reconciled(member, target, told.assignment_epoch, beat.owned, others)
-    return told if moved == member else replace(told, members={**told.members, member.id: moved})
+    member = _update_member(before, beat)
+    new = replace(state, members={**state.members, member.id: member}) if member != before else state
+    changed = _subscription(member) != _subscription(before)
+    if refresh or changed:
+        new, matches_changed = _resolve_patterns(new, matching)
+        member, changed = new.members[member.id], changed or matches_changed
+    new_hash = topics_hash(new, layouts) if refresh or changed else new.topics_hash
+    if changed or new_hash != new.topics_hash or not new.epoch:
+        new = replace(new, epoch=new.epoch + 1, topics_hash=new_hash)
+    if new.epoch > new.assignment_epoch:
+        new = replace(new, assignment_epoch=new.epoch, target=assign(new.members, new.target, layouts))
+    others = (other for other in new.members.values() if other.id != member.id)
+    target = new.target.get(member.id, NOTHING)
+    reconciled_member = reconciled(member, target, new.assignment_epoch, beat.owned, others)
+    return new if reconciled_member == member else replace(new, members={**new.members, member.id: reconciled_member})
 
 
-def _wants(member: ConsumerMember) -> tuple[object, ...]:
-    """What a new assignment is made for. An assignor that a member names is heeded when there is one anyway."""
+def _subscription(member: ConsumerMember) -> tuple[object, ...]:
+    """Return the fields whose change triggers a new assignment. A changed assignor only affects the next one."""
     return member.topics, member.pattern
 
 
-def _matched(state: ConsumerState, matching: Matching) -> tuple[ConsumerState, bool]:
-    """The group with the topics that its members' patterns match now, and whether those were others before."""
-    found = {member.id: matching(member.pattern) if member.pattern else None for member in state.members.values()}
-    moved = [member for member in state.members.values() if member.matched != found[member.id]]
-    if not moved:
+def _resolve_patterns(state: ConsumerState, matching: Matching) -> tuple[ConsumerState, bool]:
+    """Resolve the members' regexes. Return the new state and whether an already resolved set of topics changed."""
+    resolved = {member.id: matching(member.pattern) if member.pattern else None for member in state.members.values()}
+    changed = [member for member in state.members.values() if member.matched != resolved[member.id]]
+    if not changed:
         return state, False
-    fresh = {member.id: replace(member, matched=found[member.id]) for member in moved}
-    return replace(state, members={**state.members, **fresh}), any(member.matched is not None for member in moved)
+    updated = {member.id: replace(member, matched=resolved[member.id]) for member in changed}
+    return replace(state, members={**state.members, **updated}), any(member.matched is not None for member in changed)
 
 
 def left(state: ConsumerState, beat: Beat) -> ConsumerState:
-    """The group after a member said that it goes; a static one may say that it comes back. Raises Refused."""
-    member = _static(state, beat) if beat.instance_id is not None else state.members.get(beat.member_id)
+    """Return the state after a member leaves, temporarily if it is static. May raise ConsumerGroupError."""
+    member = _find_static(state, beat) if beat.instance_id is not None else state.members.get(beat.member_id)
     if member is None:
         raise Refused(ErrorCode.UNKNOWN_MEMBER_ID, f"Member {beat.member_id} is not a member of the group.")
     if beat.epoch == AWAY:
-        since = {place: member.since[place] for place in member.assigned}
+        since = {tp: member.since[tp] for tp in member.assigned}
         away = replace(member, epoch=AWAY, revoking=NOTHING, since=since, state=MemberState.STABLE)
         return replace(state, members={**state.members, member.id: away})
     return without(state, {member.id})
 
 
 def without(state: ConsumerState, member_ids: set[str]) -> ConsumerState:
-    """The group after members are gone."""
+    """Return the state without the given members, with the next group epoch."""
     return replace(
         state,
         epoch=state.epoch + 1,
         members={key: member for key, member in state.members.items() if key not in member_ids},
-        target={key: places for key, places in state.target.items() if key not in member_ids},
+        target={key: tps for key, tps in state.target.items() if key not in member_ids},
     )
 
 
 def check_epoch(member: ConsumerMember, epoch: int, owned: Places | None) -> None:
-    """Whether the member may speak with that epoch. Raises Refused."""
+    """Raise ConsumerGroupError unless *epoch* is valid for the member."""
     if epoch == member.epoch:
         return
     greater = epoch > member.epoch
     if not greater and epoch == member.previous_epoch and owned is not None and owned <= member.assigned:
-        return  # the answer that told it of the new one was lost
+        return  # the response with the new epoch was lost
     raise Refused(
         ErrorCode.FENCED_MEMBER_EPOCH,
         f"The consumer group member has a {'greater' if greater else 'smaller'} member epoch ({epoch}) than the one "
@@ -103,19 +103,19 @@ def check_epoch(member: ConsumerMember, epoch: int, owned: Places | None) -> Non
 
 
 def topics_hash(state: ConsumerState, layouts: Layouts) -> int:
-    """Differs when a topic that a member subscribes to has been made, deleted or extended; 64 bits with a sign.
+    """Return a signed 64-bit hash that changes when a subscribed topic is created, deleted or gains partitions.
 
-    Without any topic it is 0, as in a group that has just begun.
+    It is 0 if no subscribed topic exists, which is also a new group's value.
     """
-    found = [(topic, layout) for topic in sorted(state.topics) if (layout := layouts(topic)) is not None]
+    existing = [(topic, layout) for topic in sorted(state.topics) if (layout := layouts(topic)) is not None]
     digest = hashlib.blake2b(digest_size=8)
-    for topic, layout in found:
+    for topic, layout in existing:
         digest.update(b"%b %b %d\n" % (topic.encode(), layout.topic_id.raw, layout.partitions))
-    return int.from_bytes(digest.digest(), "big", signed=True) if found else 0
+    return int.from_bytes(digest.digest(), "big", signed=True) if existing else 0
 
 
-def _with(state: ConsumerState, beat: Beat, most_members: int) -> ConsumerState:
-    """The group with the member in it, as it was known or new. Raises Refused."""
+def _ensure_member(state: ConsumerState, beat: Beat, max_members: int) -> ConsumerState:
+    """Validate the heartbeat and return the state with the member in it. May raise ConsumerGroupError."""
     if beat.assignor is not None and beat.assignor not in ASSIGNORS:
         known = ", ".join(ASSIGNORS)
         raise Refused(
@@ -123,26 +123,26 @@ def _with(state: ConsumerState, beat: Beat, most_members: int) -> ConsumerState:
             f"ServerAssignor {beat.assignor} is not supported. Supported assignors: {known}.",
         )
     if beat.epoch == JOINING:
-        return _joined(state, beat, most_members)
-    member = _static(state, beat) if beat.instance_id is not None else state.members.get(beat.member_id)
+        return _join(state, beat, max_members)
+    member = _find_static(state, beat) if beat.instance_id is not None else state.members.get(beat.member_id)
     if member is None:
         raise Refused(ErrorCode.UNKNOWN_MEMBER_ID, f"Member {beat.member_id} is not a member of the group.")
     check_epoch(member, beat.epoch, beat.owned)
     return state
 
 
-def _joined(state: ConsumerState, beat: Beat, most_members: int) -> ConsumerState:
-    """Who joins again under its own id goes on where it was; that it reads nothing now, it says itself.
+def _join(state: ConsumerState, beat: Beat, max_members: int) -> ConsumerState:
+    """Add a joining member. One that rejoins under its own id keeps its state and reports that it owns nothing.
 
-    Kafka refuses that to static members until their session is over. But it may be one that has not heard that it was
-    taken, and clients treat the refusal as fatal. In the classic protocol another may take a static member's place at
-    any time, also from one protocol to the other.
+    Kafka rejects such a static member until its session expires. But the member may just have missed the response to
+    its join, and clients treat the rejection as fatal. If the old or the new member is a classic one, a static member
+    can be replaced at any time, as in the classic protocol.
     """
     static = state.by_instance(beat.instance_id) if beat.instance_id is not None else None
     old = static or state.members.get(beat.member_id)
     if old is None:
-        if len(state.members) >= most_members:
-            raise Refused(ErrorCode.GROUP_MAX_SIZE_REACHED, f"The group has {most_members} members already.")
+        if len(state.members) >= max_members:
+            raise Refused(ErrorCode.GROUP_MAX_SIZE_REACHED, f"The group is full ({max_members} members).")
         new = ConsumerMember(id=beat.member_id, instance_id=beat.instance_id)
         return replace(state, members={**state.members, new.id: new})
     instance_id = old.instance_id if beat.instance_id is None else beat.instance_id
@@ -166,14 +166,14 @@ def _joined(state: ConsumerState, beat: Beat, most_members: int) -> ConsumerStat
         since={},
     )
     members = {key: member for key, member in state.members.items() if key != old.id}
-    target = {key: places for key, places in state.target.items() if key != old.id}
+    target = {key: tps for key, tps in state.target.items() if key != old.id}
     if old.id in state.target:
         target[fresh.id] = state.target[old.id]
     return replace(state, members={**members, fresh.id: fresh}, target=target)
 
 
-def _static(state: ConsumerState, beat: Beat) -> ConsumerMember | None:
-    """The member of that instance. Raises Refused when somebody else is it now."""
+def _find_static(state: ConsumerState, beat: Beat) -> ConsumerMember | None:
+    """Return the member with this instance id. Raise ConsumerGroupError if it now has another member id."""
     assert beat.instance_id is not None
     member = state.by_instance(beat.instance_id)
     if member is not None and member.id != beat.member_id:
@@ -184,8 +184,8 @@ def _static(state: ConsumerState, beat: Beat) -> ConsumerMember | None:
     return member
 
 
-def _told(member: ConsumerMember, beat: Beat) -> ConsumerMember:
-    """The member with what it says of itself; what it does not mention stays."""
+def _update_member(member: ConsumerMember, beat: Beat) -> ConsumerMember:
+    """Return the member updated with the fields that the heartbeat contains."""
     return replace(
         member,
         client_id=beat.client_id,

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tierd.broker.registry import Registry
-from tierd.broker.sasl.decoys import Decoys, Looks
+from tierd.broker.sasl.decoys import Decoys, CredentialProfile
 from tierd.broker.sasl.scram import Credential, Mechanism, new_credential
 from tierd.broker.sasl.users import Users, change
 
@@ -34,7 +34,7 @@ async def shown(registry: Registry, *names: str) -> list[tuple[Credential, bool]
 def test_strangers_look_as_users_do(registry: Registry) -> None:
     (bob, is_user), (eve, is_one_too) = asyncio.run(shown(registry, "bob", "eve"))
     assert (bob, is_user, is_one_too) == (KAFKAS, True, False)
-    assert Looks.of(SHA_512, bob) == Looks.of(SHA_512, eve)
+    assert CredentialProfile.of(SHA_512, bob) == CredentialProfile.of(SHA_512, eve)
 
 
 def test_strangers_look_the_same_after_a_restart(registry: Registry) -> None:
@@ -51,5 +51,5 @@ def test_passwords_of_strangers_take_as_long_as_those_of_users(registry: Registr
 
 def test_without_users_there_are_strangers_all_the_same() -> None:
     decoys = Decoys({}, b"secret")
-    assert Looks.of(SHA_512, decoys.of(SHA_512, "eve")) == Looks(SHA_512)
+    assert CredentialProfile.of(SHA_512, decoys.of(SHA_512, "eve")) == CredentialProfile(SHA_512)
     assert decoys.first("eve")[0] is SHA_256

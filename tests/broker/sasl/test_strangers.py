@@ -86,7 +86,7 @@ def test_who_is_removed_is_closed_though_the_remover_has_left(rig: Pair, client:
 def test_who_tries_one_name_after_the_other_fills_no_log(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(audit, "_LINES", 3)
+    monkeypatch.setattr(audit, "_MAX_LINES", 3)
     clock = FakeClock()
     with asking(tmp_path, clock) as (broker, _):
         for number in range(10):

@@ -30,14 +30,14 @@ def session(number: int) -> Session:
 
 def test_uses_of_quotas(registry: Registry, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
-        monkeypatch.setattr(quotas, "_MOST_CLIENTS", 10)
+        monkeypatch.setattr(quotas, "_MAX_CLIENTS", 10)
         held = Quotas(registry, FakeClock(), windows=11, window_s=1)
         limits = dict.fromkeys(("producer_byte_rate", "controller_mutation_rate"), 100.0)
         await held.change([((("user", None),), limits)])
         for number in range(1000):
             assert held.used(Key.PRODUCED, 900, session(number), f"c{number}") == 0
             assert held.take(1, session(number), None, strict=True)
-        assert max(len(held._used), len(held._buckets), len(held._known)) <= 10
+        assert max(len(held._rates), len(held._buckets), len(held._resolved)) <= 10
         assert held.used(Key.PRODUCED, 900, session(999), "another client of the same user") > 0
 
     run(scenario())
@@ -45,16 +45,16 @@ def test_uses_of_quotas(registry: Registry, monkeypatch: pytest.MonkeyPatch) -> 
 
 def test_rights(registry: Registry, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
-        monkeypatch.setattr(authorizer, "_MOST_CLIENTS", 10)
-        monkeypatch.setattr(asking, "_MOST_ANSWERS", 10)
+        monkeypatch.setattr(authorizer, "_MAX_CLIENTS", 10)
+        monkeypatch.setattr(asking, "_MAX_DECISIONS", 10)
         held = Authorizer(registry, super_users=(), allow_without=True)
         for number in range(100):
             rights = held.rights(session(number))
             for topic in range(100):
                 assert rights.may_read(f"t{topic}")
                 assert rights.may_write(f"t{topic}")
-            assert max(len(rights._known), len(rights.read), len(rights.write)) <= 10
-        assert len(held._rights) <= len(held._seen) <= 10
+            assert max(len(rights._decisions), len(rights.read), len(rights.write)) <= 10
+        assert len(held._by_session) <= len(held._by_session_id) <= 10
         assert held.rights(session(5)) is held.rights(session(5)), "equal sessions share what is known"
 
     run(scenario())
@@ -67,7 +67,7 @@ def test_names_that_no_topic_has_are_not_kept(registry: Registry) -> None:
         assert rights.may_read("r" * length)
         assert rights.may_write("w" * length)
     assert {len(name) for name in (*rights.read, *rights.write)} == {249}
-    assert {len(name) for _, _, name in rights._known} == {249}
+    assert {len(name) for _, _, name in rights._decisions} == {249}
 
 
 def test_rules_and_limits(registry: Registry, monkeypatch: pytest.MonkeyPatch) -> None:

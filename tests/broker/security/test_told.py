@@ -5,7 +5,7 @@ import dataclasses
 import pytest
 from kio.index import load_response_schema
 
-from tierd.broker.security.throttle import told
+from tierd.broker.security.throttle import with_throttle_time
 from tierd.wire.api import API, ApiKey, has_flexible_header
 from tierd.wire.control import encode_control, make_response
 from tierd.wire.fetch import encode_fetch_response
@@ -29,7 +29,7 @@ def read(key: int, version: int, raw: bytes) -> object:
 def pause_of(key: int, version: int, raw: bytes) -> int | None:
     """In ms, and that nothing else is changed."""
     assert isinstance(raw, bytes)
-    changed = told(key, version, raw, PAUSE_MS)
+    changed = with_throttle_time(key, version, raw, PAUSE_MS)
     assert isinstance(changed, bytes)
     before, after = read(key, version, raw), read(key, version, changed)
     if not hasattr(after, "throttle_time"):

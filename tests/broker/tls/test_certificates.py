@@ -60,9 +60,9 @@ def test_who_shows_no_certificate_or_a_foreign_one_is_refused(
 
     run(scenario())
     said = refused(caplog)
-    assert "shows no certificate" in said
-    assert "the client's certificate is refused: unable to get local issuer certificate" in said
-    assert "the client's certificate is refused: certificate has expired" in said
+    assert "sent no certificate" in said
+    assert "the client's certificate was rejected: unable to get local issuer certificate" in said
+    assert "the client's certificate was rejected: certificate has expired" in said
 
 
 def test_renewed_files_are_for_the_next_connection(authority: Authority, tmp_path: Path) -> None:
@@ -76,7 +76,7 @@ def test_renewed_files_are_for_the_next_connection(authority: Authority, tmp_pat
                 assert subject(writer) == "first"
                 assert subject(later) == "second"
             own.key.write_text("nothing")
-            with pytest.raises(BadCertificates, match=r"renewed\.key: no key in PEM"):
+            with pytest.raises(BadCertificates, match=r"renewed\.key: contains no valid PEM private key"):
                 tls.renew()
             async with secured(port, authority.client()) as (_, later):
                 assert subject(later) == "second"
@@ -116,16 +116,16 @@ def test_files_that_are_of_no_use_are_named(authority: Authority, own: Signed, t
     (tmp_path / "empty.pem").touch()
     for files, reason in (
         (Signed(own.certificate, locked.key), "the key is encrypted"),
-        (Signed(own.certificate, authority.sign("third").key), "the key is not that of the first certificate"),
+        (Signed(own.certificate, authority.sign("third").key), "the key does not match the first certificate"),
         (Signed(tmp_path / "none.pem", own.key), "No such file"),
-        (Signed(tmp_path / "empty.pem", own.key), "empty.pem: no certificate in PEM"),
-        (Signed(own.key, own.key), "no certificate in PEM"),
-        (Signed(own.certificate, own.certificate), "no key in PEM"),
+        (Signed(tmp_path / "empty.pem", own.key), "empty.pem: contains no valid PEM certificate"),
+        (Signed(own.key, own.key), "contains no valid PEM certificate"),
+        (Signed(own.certificate, own.certificate), "contains no valid PEM private key"),
     ):
         with pytest.raises(StartRefused, match=reason):
             side(files)
     with pytest.raises(StartRefused, match=r"ssl\.key\.password is wrong"):
         side(locked, key_password="wrong")
     side(locked, key_password="secret")
-    with pytest.raises(StartRefused, match="no certificates of a CA"):
+    with pytest.raises(StartRefused, match="no valid PEM CA certificate"):
         side(own, ca=own.key)

@@ -100,8 +100,8 @@ def test_who_reads_slowly_gets_everything(authority: Authority, own: Signed, tmp
 @pytest.mark.parametrize(
     ("sent", "reason"),
     [
-        (b"GET / HTTP/1.1\r\n\r\n", "HTTP spoken to a TLS port"),
-        (bytes.fromhex("0000001a0012000400000001000474657374000474657374000431"), "that is no TLS"),
+        (b"GET / HTTP/1.1\r\n\r\n", "sent HTTP to a TLS port"),
+        (bytes.fromhex("0000001a0012000400000001000474657374000474657374000431"), "does not use TLS"),
         (b"\x16\x03\x01\x00\x10" + b"\xff" * 16, ""),
         (os.urandom(2000), ""),
     ],
@@ -148,7 +148,7 @@ def test_old_versions_of_tls_are_refused(authority: Authority, own: Signed, capl
             await until(lambda: served.counters.handshakes_failed == 1)
 
     run(scenario())
-    assert "knows no TLS 1.2" in refused(caplog)
+    assert "does not support TLS 1.2" in refused(caplog)
 
 
 def test_who_begins_a_handshake_and_does_not_end_it_is_closed(own: Signed, caplog: pytest.LogCaptureFixture) -> None:
@@ -168,7 +168,7 @@ def test_who_begins_a_handshake_and_does_not_end_it_is_closed(own: Signed, caplo
             assert served.counters.handshakes_failed == 3
 
     run(scenario())
-    assert refused(caplog).count("not finished in 10 s") == 2  # the first and the second: 3 is said with the fourth
+    assert refused(caplog).count("timed out after 10 s") == 2  # the first and the second: 3 is said with the fourth
 
 
 def test_requests_that_wait_for_room_get_it_also_through_tls(authority: Authority, own: Signed) -> None:

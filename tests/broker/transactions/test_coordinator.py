@@ -222,7 +222,9 @@ def test_what_fails_over_and_over_is_said_seldom(caplog: pytest.LogCaptureFixtur
         await rig.until("x", S.COMPLETE_ABORT)
 
     run(work)
-    said = [vars(record)["times"] for record in caplog.records if record.message == "late transaction not aborted"]
+    said = [
+        vars(record)["times"] for record in caplog.records if record.message == "cannot abort timed-out transaction"
+    ]
     assert said == [1, 2, 4, 8]
 
 

@@ -205,10 +205,6 @@ class _VersionedInput(Input):
         (self.version,) = I16.unpack_from(raw, 0)
         self.compact = self.version >= _COMPACT_FROM
 
-    def i32(self) -> int:
-        value: int = I32.unpack(self.take(4))[0]
-        return value
-
     def i64(self) -> int:
         value: int = _I64.unpack(self.take(8))[0]
         return value

@@ -15,16 +15,10 @@ from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
 from tierd.base.ids import Uuid
 from tierd.broker.groups.alarms import Alarms
-from tierd.broker.groups.codec import (
-    CommitKey,
-    encode_commit,
-    encode_commit_key,
-    encode_group,
-    encode_group_key,
-)
+from tierd.broker.groups.codec import CommitKey, encode_commit, encode_commit_key, encode_group, encode_group_key
 from tierd.broker.groups.consumer.group import ConsumerGroup
 from tierd.broker.groups.consumer.model import ConsumerState
-from tierd.broker.groups.consumer.records import difference
+from tierd.broker.groups.consumer.records import Row, difference
 from tierd.broker.groups.errors import GroupTooLarge, NotReady
 from tierd.broker.groups.machine import Group
 from tierd.broker.groups.memory import (
@@ -55,8 +49,6 @@ _IDLE_SWEEP_MAX_GROUPS = 500
 """Maximum number of idle groups deleted from one shard in one pass."""
 
 Answer = JoinAnswer | SyncAnswer
-Row = tuple[bytes, bytes | None]
-"""A record's key and value. A value of None is a tombstone."""
 
 
 class OffsetsLog(OwnLog, Protocol):
@@ -322,11 +314,7 @@ class Coordinator:
         self.write(shard, [(encode_group_key(group.id), encode_group(stored, now_ms))], max_bytes)
 
     def write(
-        self,
-        shard: Shard,
-        rows: Iterable[Row],
-        max_bytes: int | None = None,
-        producer: tuple[int, int] | None = None,
+        self, shard: Shard, rows: Iterable[Row], max_bytes: int | None = None, producer: tuple[int, int] | None = None
     ) -> int:
         """Append *rows* as one batch, in the transaction of *producer* (id, epoch) if given; return its base offset.
 

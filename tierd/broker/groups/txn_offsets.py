@@ -29,8 +29,7 @@ class TxnOffsets:
         self._verifier = verifier
 
     async def __call__(self, header: RequestHeader, request: Any) -> Fields:
-        """Commit offsets. If the group or the transaction rejects the request, every valid partition gets that
-        error."""
+        """Commit offsets. An error from the group or the transaction applies to every valid partition."""
         validated = await self._offsets.wanted(request)
         errors = validated.errors
         if validated.good:

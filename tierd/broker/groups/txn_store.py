@@ -6,11 +6,7 @@ from tierd.base.errors import TierdError
 from tierd.broker.groups.codec import Commit, CommitKey
 from tierd.broker.groups.coordinator import Coordinator
 from tierd.broker.groups.errors import NotReady
-from tierd.broker.groups.memory import (
-    Commits,
-    commit_bytes,
-    offsets_growth_bytes,
-)
+from tierd.broker.groups.memory import Commits, commit_bytes, offsets_growth_bytes
 from tierd.broker.groups.pending import holds
 from tierd.broker.groups.shard import Shard
 

@@ -18,7 +18,7 @@ _SALT_ALPHABET: Final = b"0123456789abcdefghijklmnopqrstuvwxyz"
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class _Profile:
+class CredentialProfile:
     """The properties of a credential that a client can observe without knowing the password."""
 
     mechanism: Mechanism
@@ -28,7 +28,7 @@ class _Profile:
     """Whether the salt consists of `_SALT_ALPHABET` characters only."""
 
     @classmethod
-    def of(cls, mechanism: Mechanism, credential: Credential) -> "_Profile":
+    def of(cls, mechanism: Mechanism, credential: Credential) -> "CredentialProfile":
         return cls(mechanism, credential.iterations, len(credential.salt), set(credential.salt) <= set(_SALT_ALPHABET))
 
 
@@ -38,16 +38,16 @@ class Decoys:
     def __init__(self, credentials: Mapping[tuple[str, Mechanism], Credential], secret: bytes) -> None:
         """The decoys stay the same as long as *secret* and the set of credential profiles do."""
         self._secret = secret
-        by_mechanism: defaultdict[Mechanism, set[_Profile]] = defaultdict(set)
-        first: dict[str, _Profile] = {}
+        by_mechanism: defaultdict[Mechanism, set[CredentialProfile]] = defaultdict(set)
+        first: dict[str, CredentialProfile] = {}
         for (user, mechanism), credential in sorted(credentials.items(), key=lambda item: item[0]):
-            profile = _Profile.of(mechanism, credential)
+            profile = CredentialProfile.of(mechanism, credential)
             by_mechanism[mechanism].add(profile)
             first.setdefault(user, profile)
         self._by_mechanism = {
-            mechanism: sorted(by_mechanism[mechanism]) or [_Profile(mechanism)] for mechanism in Mechanism
+            mechanism: sorted(by_mechanism[mechanism]) or [CredentialProfile(mechanism)] for mechanism in Mechanism
         }
-        self._first = sorted(set(first.values())) or [_Profile(Mechanism.SCRAM_SHA_256)]
+        self._first = sorted(set(first.values())) or [CredentialProfile(Mechanism.SCRAM_SHA_256)]
 
     def of(self, mechanism: Mechanism, user: str) -> Credential:
         """Return the decoy for a SCRAM exchange."""
@@ -58,11 +58,11 @@ class Decoys:
         profile = self._choose(self._first, user)
         return profile.mechanism, self._generate(profile, user)
 
-    def _choose(self, profiles: Sequence[_Profile], user: str) -> _Profile:
+    def _choose(self, profiles: Sequence[CredentialProfile], user: str) -> CredentialProfile:
         number = int.from_bytes(hmac.digest(self._secret, b"looks" + user.encode(), "sha256"), "big")
         return profiles[number % len(profiles)]
 
-    def _generate(self, profile: _Profile, user: str) -> Credential:
+    def _generate(self, profile: CredentialProfile, user: str) -> Credential:
         seed = hmac.digest(self._secret, bytes([profile.mechanism]) + user.encode(), "sha256")
         salt = hashlib.shake_256(seed).digest(profile.salt_bytes)
         if profile.text:

@@ -28,3 +28,8 @@ class Exchange(Protocol):
 
     async def step(self, token: bytes) -> bytes:
         """Return the response to a client token. Raise AuthenticationFailed if it is rejected."""
+
+
+def authorization_id_error(user: str) -> AuthenticationFailed:
+    text = "Authentication failed: Client requested an authorization id that is different from username"
+    return AuthenticationFailed("authorization id differs from user name", client_message=text, user=user)

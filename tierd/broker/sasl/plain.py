@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable
 
-from tierd.broker.sasl.exchange import AuthenticationFailed
+from tierd.broker.sasl.exchange import AuthenticationFailed, authorization_id_error
 
 Check = Callable[[str, str], Awaitable[bool]]
 """Returns whether a (user, password) pair is valid."""
@@ -28,16 +28,10 @@ class PlainExchange:
         authorization_id, name, password = parts
         if not name or not password:
             missing = "password" if name else "username"
-            raise AuthenticationFailed(
-                f"missing {missing}", client_message=f"Authentication failed: {missing} not specified"
-            )
+            client_message = f"Authentication failed: {missing} not specified"
+            raise AuthenticationFailed(f"missing {missing}", client_message=client_message)
         if authorization_id not in ("", name):
-            client_message = (
-                "Authentication failed: Client requested an authorization id that is different from username"
-            )
-            raise AuthenticationFailed(
-                "authorization id differs from user name", client_message=client_message, user=name
-            )
+            raise authorization_id_error(name)
         if not await self._check(name, password):
             client_message = "Authentication failed: Invalid username or password"
             raise AuthenticationFailed("unknown user or wrong password", client_message=client_message, user=name)

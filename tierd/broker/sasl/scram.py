@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Final
 
-from tierd.broker.sasl.exchange import AuthenticationFailed
+from tierd.broker.sasl.exchange import AuthenticationFailed, authorization_id_error
 
 LEAST_ITERATIONS: Final = 4096
 MOST_ITERATIONS: Final = 16384
@@ -117,12 +117,7 @@ class ScramExchange:
             raise AuthenticationFailed("malformed SCRAM client-first message")
         name = _unescape(match["name"])
         if match["authzid"] and _unescape(match["authzid"]) != name:
-            client_message = (
-                "Authentication failed: Client requested an authorization id that is different from username"
-            )
-            raise AuthenticationFailed(
-                "authorization id differs from user name", client_message=client_message, user=name
-            )
+            raise authorization_id_error(name)
         credential, known = await self._look_up(name, self._mechanism)
         nonce = match["nonce"] + base64.b64encode(os.urandom(_NONCE_BYTES)).decode()
         answer = f"r={nonce},s={base64.b64encode(credential.salt).decode()},i={credential.iterations}"

@@ -29,11 +29,7 @@ class AclApis:
         self._authorizer = authorizer
 
     def table(self) -> dict[ApiKey, ControlHandler]:
-        return {
-            ApiKey.DESCRIBE_ACLS: self.describe,
-            ApiKey.CREATE_ACLS: self.create,
-            ApiKey.DELETE_ACLS: self.delete,
-        }
+        return {ApiKey.DESCRIBE_ACLS: self.describe, ApiKey.CREATE_ACLS: self.create, ApiKey.DELETE_ACLS: self.delete}
 
     async def describe(self, header: RequestHeader, request: Any) -> Fields:
         if self._authorizer is None:
@@ -126,24 +122,14 @@ def _filter(row: Any) -> AclFilter:
 
 def _binding_rows(acls: Iterable[Acl]) -> list[Fields]:
     return [
-        {
-            "resource_type": acl.kind,
-            "resource_name": acl.name,
-            "pattern_type": acl.pattern,
-            **_entry_fields(acl),
-        }
+        {"resource_type": acl.kind, "resource_name": acl.name, "pattern_type": acl.pattern, **_entry_fields(acl)}
         for acl in acls
     ]
 
 
 def _entry_fields(acl: Acl) -> Fields:
     """Return the access control entry of a binding: its fields without the resource pattern."""
-    return {
-        "principal": acl.principal,
-        "host": acl.host,
-        "operation": acl.operation,
-        "permission_type": acl.permission,
-    }
+    return {"principal": acl.principal, "host": acl.host, "operation": acl.operation, "permission_type": acl.permission}
 
 
 def _result(code: ErrorCode, message: str | None) -> Fields:

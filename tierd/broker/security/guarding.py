@@ -32,16 +32,14 @@ def guarded(
     table: Mapping[ApiKey, Handler], checks: Mapping[ApiKey, Guard], authorizer: Authorizer
 ) -> dict[ApiKey, Handler]:
     """Wrap every handler in its check. Raise KeyError if one has none, so that no API is left open by mistake."""
+    return {key: with_check(handler, checks[key], authorizer.asking) for key, handler in table.items()}
 
-    def wrap(key: ApiKey) -> Handler:
-        check, handler = checks[key], table[key]
 
-        async def handle(header: RequestHeader, request: Any) -> Any:
-            return await check(authorizer.asking(header), request, lambda permitted: handler(header, permitted))
+def with_check(handler: Handler, check: Guard, auth_for: Callable[[RequestHeader], Asking]) -> Handler:
+    async def handle(header: RequestHeader, request: Any) -> Any:
+        return await check(auth_for(header), request, lambda permitted: handler(header, permitted))
 
-        return handle
-
-    return {key: wrap(key) for key in table}
+    return handle
 
 
 def changed(request: Any, **fields: object) -> Any:

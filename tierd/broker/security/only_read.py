@@ -5,13 +5,12 @@ broker and can still be changed.
 """
 
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Final
 
 from tierd.broker.operations import Operation
 from tierd.broker.security.acls import Kind
 from tierd.broker.security.asking import Asking, Rights
-from tierd.broker.security.audit import Denied
-from tierd.broker.security.guarding import Guard, Handler
+from tierd.broker.security.guarding import Guard, Handler, with_check
 from tierd.broker.security.matcher import Rules, Verdict
 from tierd.wire.api import ApiKey
 from tierd.wire.header import RequestHeader
@@ -51,17 +50,12 @@ _MODIFYING: Final = frozenset(
 
 def only_read(table: Mapping[ApiKey, Handler], checks: Mapping[ApiKey, Guard]) -> dict[ApiKey, Handler]:
     """Wrap the handlers that modify topics or report authorized operations, so that they deny all changes."""
+    return {**table, **{key: with_check(table[key], checks[key], _auth_for) for key in _CHECKED_APIS if key in table}}
 
-    def wrap(key: ApiKey) -> Handler:
-        check, handler = checks[key], table[key]
 
-        async def handle(header: RequestHeader, request: Any) -> Any:
-            auth = Asking(header, _ReadOnlyPermissions(header), _ignore_denial)
-            return await check(auth, request, lambda permitted: handler(header, permitted))
-
-        return handle
-
-    return {key: wrap(key) if key in _CHECKED_APIS else handler for key, handler in table.items()}
+def _auth_for(header: RequestHeader) -> Asking:
+    """These denials are not caused by an ACL, so they are neither audited nor counted."""
+    return Asking(header, _ReadOnlyPermissions(header), lambda denial: None)
 
 
 class _ReadOnlyPermissions(Rights):
@@ -78,7 +72,3 @@ class _ReadOnlyPermissions(Rights):
 
 
 _NO_RULES: Final = Rules((), allow_without=True)
-
-
-def _ignore_denial(denied: Denied) -> None:
-    """Do not audit or count the denial, since it is not caused by an ACL."""

@@ -84,20 +84,20 @@ def _parse_filter(request: Any) -> dict[str, tuple[int, str | None]]:
     """Return the (match type, name) of each entity type in the filter. Raise _BadFilter if it is invalid."""
     conditions: dict[str, tuple[int, str | None]] = {}
     for row in request.components:
-        kind, match_kind, match = row.entity_type, row.match_type, row.match
+        kind, mode, match = row.entity_type, row.match_type, row.match
         if kind not in _TYPES:
             code = ErrorCode.UNSUPPORTED_VERSION if kind else ErrorCode.INVALID_REQUEST
             raise _BadFilter(code, f"Unsupported entity type {kind}" if kind else "Invalid empty entity type.")
         if kind in conditions:
             reason = f"Entity type {kind} cannot appear more than once in the filter."
             raise _BadFilter(ErrorCode.INVALID_REQUEST, reason)
-        if match_kind not in (_EXACT, _DEFAULT, _ANY):
-            raise _BadFilter(ErrorCode.INVALID_REQUEST, f"Unknown match type {match_kind}")
-        if (match is None) is (match_kind == _EXACT):
+        if mode not in (_EXACT, _DEFAULT, _ANY):
+            raise _BadFilter(ErrorCode.INVALID_REQUEST, f"Unknown match type {mode}")
+        if (match is None) is (mode == _EXACT):
             raise _BadFilter(
-                ErrorCode.INVALID_REQUEST, "A match string is required for an exact match and is not allowed otherwise."
+                ErrorCode.INVALID_REQUEST, "Specify a match string if and only if the match type is exact."
             )
-        conditions[kind] = match_kind, match
+        conditions[kind] = mode, match
     if "ip" in conditions and len(conditions) > 1:
         reason = "IP filter component should not be used with user or clientId filter component."
         raise _BadFilter(ErrorCode.INVALID_REQUEST, f"Invalid entity filter component combination. {reason}")
@@ -107,10 +107,7 @@ def _parse_filter(request: Any) -> dict[str, tuple[int, str | None]]:
 def _matches(entity: dict[str, str | None], conditions: dict[str, tuple[int, str | None]], *, strict: bool) -> bool:
     if strict and len(entity) != len(conditions):
         return False
-    return all(
-        kind in entity and (match_kind == _ANY or entity[kind] == match)
-        for kind, (match_kind, match) in conditions.items()
-    )
+    return all(kind in entity and (mode == _ANY or entity[kind] == match) for kind, (mode, match) in conditions.items())
 
 
 def _entity(entry: Any) -> Entity:

@@ -84,8 +84,7 @@ class Throttle:
         return self._quotas.debt_ms(header.session, header.client_id) if header.api_key in STRICT_FROM else 0
 
     def _cap_fetch_size(self, header: RequestHeader, frame: memoryview, position: int) -> None:
-        """Cap a Fetch's max bytes in place to what the quota windows allow, or the throttle would time the client
-        out."""
+        """Cap a Fetch's max bytes to what the quota windows allow, so that throttling cannot time the client out."""
         quota_bytes = self._quotas.most(Key.FETCHED, header.session, header.client_id)
         offset = position + (4 if header.version >= _FETCH_WITHOUT_REPLICA else 8)
         if quota_bytes is None or offset + _LIMITS.size > len(frame):
@@ -111,7 +110,7 @@ class Throttle:
         self._counters.throttled += 1
         self._counters.throttled_ms += throttle_ms
         used.connection.pause(throttle_ms / 1000)
-        return reply if reply is None else _with_throttle_time(key, header.version, reply, throttle_ms)
+        return reply if reply is None else with_throttle_time(key, header.version, reply, throttle_ms)
 
     def _mutation_throttle_ms(self, used: "_Used") -> int:
         """Return the debt that rejected a strict request, or else the debt after it; for Metadata, only if it grew."""
@@ -183,7 +182,7 @@ class _Timed(Coroutine[Any, Any, Reply | None]):
             self._used.time_s += perf_counter() - started_s
 
 
-def _with_throttle_time(api_key: int, version: int, reply: Reply, throttle_ms: int) -> Reply:
+def with_throttle_time(api_key: int, version: int, reply: Reply, throttle_ms: int) -> Reply:
     """Set the throttle time in an encoded response, if its version has that field."""
     if isinstance(reply, list):
         first = reply[0]

@@ -50,11 +50,7 @@ def init(
     if old is None:
         first = fresh_id()
         return Transaction(
-            producer_id=first,
-            producer_epoch=0,
-            timeout_ms=timeout_ms,
-            changed_ms=now_ms,
-            previous_producer_id=first,
+            producer_id=first, producer_epoch=0, timeout_ms=timeout_ms, changed_ms=now_ms, previous_producer_id=first
         )
     if producer is not None and not _is_current_producer(old, producer):
         raise Refused(ErrorCode.PRODUCER_FENCED, f"producer id {producer.id} is not assigned to this transactional id")

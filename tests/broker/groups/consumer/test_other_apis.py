@@ -108,7 +108,7 @@ def test_the_two_protocols_take_turns_where_members_do_not_understand_each_other
         one.epoch, one.reads = 0, {}
         answer = await one.beat(obey=False)
         assert answer.error_code == ErrorCode.GROUP_ID_NOT_FOUND
-        assert "can not be taken along" in answer.error_message
+        assert "Cannot upgrade group" in answer.error_message
         assert await one.error(member_epoch=1) == ErrorCode.GROUP_ID_NOT_FOUND
         rig = one.rig = rig.restart()
         assert (await listed(rig))["g"].group_type == "classic"

@@ -3,7 +3,6 @@
 from collections.abc import Iterable
 
 from tierd.broker.groups.consumer.model import ConsumerState, MemberState, Place, Places
-from tierd.broker.groups.consumer.rules import without
 from tierd.wire.errors import ErrorCode
 
 _MEMBER_EPOCH_VERSION = 9
@@ -105,9 +104,6 @@ class ConsumerGroup:
         expired = {member_id for member_id, time in self._deadlines.items() if time <= now_ms}
         slow = {member_id for member_id, (time, _) in self._revoke_by.items() if time <= now_ms}
         return expired | slow | {member_id for member_id, time in self._join_by.items() if time <= now_ms}
-
-    def without(self, member_ids: set[str]) -> ConsumerState:
-        return without(self.state, member_ids)
 
     def held_bytes(self) -> int:
         return self.counted_bytes + self.growth_bytes(self.state)

@@ -10,9 +10,9 @@ from tierd.broker.groups.consumer.group import ConsumerGroup
 from tierd.broker.groups.consumer.migration import given_back, taken_along
 from tierd.broker.groups.consumer.model import JOINING, Beat, ConsumerMember, ConsumerState, Refused
 from tierd.broker.groups.consumer.patterns import Patterns
-from tierd.broker.groups.consumer.records import difference
-from tierd.broker.groups.consumer.rules import beaten, left
-from tierd.broker.groups.coordinator import Coordinator, Row
+from tierd.broker.groups.consumer.records import Row, difference
+from tierd.broker.groups.consumer.rules import beaten, left, without
+from tierd.broker.groups.coordinator import Coordinator
 from tierd.broker.groups.errors import NoRoom, NotReady
 from tierd.broker.groups.ports import Topics
 from tierd.broker.groups.shard import Shard
@@ -68,7 +68,7 @@ class ConsumerGroups:
         if member_id not in ("", member.id):
             return ErrorCode.FENCED_INSTANCE_ID
         try:
-            self._apply(shard, group, group.without({member.id}))
+            self._apply(shard, group, without(group.state, {member.id}))
         except NotReady:
             return ErrorCode.COORDINATOR_NOT_AVAILABLE
         except Refused as error:
@@ -178,7 +178,7 @@ class ConsumerGroups:
             self.arm(shard, group)
             return
         try:
-            self._apply(shard, group, group.without(expired), heard=None)
+            self._apply(shard, group, without(group.state, expired), heard=None)
         except (NotReady, Refused) as error:
             log.warning("cannot remove expired members", extra={"group": group.id, "why": str(error)})
             self.arm(shard, group, now_ms + _RETRY_MS)

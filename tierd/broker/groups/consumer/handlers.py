@@ -202,10 +202,4 @@ def _by_topic(tps: Places) -> list[dict[str, Any]]:
 
 
 def _error_row(group_id: str, error: ErrorCode, message: str) -> Fields:
-    return {
-        "group_id": group_id,
-        "error_code": error,
-        "error_message": message,
-        "assignor_name": "",
-        "members": (),
-    }
+    return {"group_id": group_id, "error_code": error, "error_message": message, "assignor_name": "", "members": ()}

@@ -28,6 +28,7 @@ from tierd.wire.primitives import I16, I32, compact_string, read_compact_string,
 from tierd.wire.schema import Input
 
 Row = tuple[bytes, bytes | None]
+"""A record's key and value. A value of None is a tombstone."""
 
 GROUP, MEMBER, ASSIGNMENT, TARGET, HELD = 3, 5, 6, 7, 8
 _MEMBER_TYPES: Final = frozenset({MEMBER, TARGET, HELD})
@@ -51,10 +52,7 @@ def difference(group_id: str, old: ConsumerState | None, new: ConsumerState | No
         tps = after.target.get(member_id)
         if tps == before.target.get(member_id):
             continue
-        yield (
-            _key(TARGET, group_id, member_id),
-            None if tps is None else _VERSION + encode_places(tps) + _NO_TAGS,
-        )
+        yield (_key(TARGET, group_id, member_id), None if tps is None else _VERSION + encode_places(tps) + _NO_TAGS)
     if new is not None and (old is None or old.assignment_epoch != new.assignment_epoch):
         yield _key(ASSIGNMENT, group_id), _VERSION + I32.pack(new.assignment_epoch) + _NO_TAGS
     if new is None and old is not None:

@@ -63,8 +63,8 @@ def test_check_looks_into_the_files_of_listeners(
     assert (good.code, good.out) == (0, "the settings are right\n")
     bad = tierd(capsys, "config", "check", "-c", file, *tls, "--set", f"listener.ssl.key.location={other.key}")
     assert bad.code == 2
-    assert "listener: no TLS: " in bad.err
-    assert "the key is not that of the first certificate" in bad.err
+    assert "listener: cannot enable TLS: " in bad.err
+    assert "the key does not match the first certificate" in bad.err
     keys = (
         "--set",
         "listener.security.protocol=SASL_PLAINTEXT",

@@ -73,10 +73,10 @@ class GroupHandlers:
     async def find_coordinator(self, header: RequestHeader, request: Any) -> Fields:
         key_type = getattr(request, "key_type", _GROUP)
         if header.version < 4:
-            found = self._locate(key_type, request.key, header.session.listener)
+            lookup = self._locate(key_type, request.key, header.session.listener)
             # Kafka was observed to send the message "NONE" here, and an empty one in later versions.
-            message = "NONE" if found["error_code"] == ErrorCode.NONE else found["error_message"]
-            return {**found, "error_message": message}
+            message = "NONE" if lookup["error_code"] == ErrorCode.NONE else lookup["error_message"]
+            return {**lookup, "error_message": message}
         listener = header.session.listener
         keys = in_turns(request.coordinator_keys, _YIELD_EVERY)
         rows = [{"key": key, **self._locate(key_type, key, listener)} async for key in keys]
@@ -201,8 +201,8 @@ class GroupHandlers:
         """Respond when the leader has sent the assignment."""
         if header.version >= _SYNC_PROTOCOL_VERSION and None in (request.protocol_type, request.protocol_name):
             return {"error_code": ErrorCode.INCONSISTENT_GROUP_PROTOCOL}
-        found = await self._find(request.group_id)
-        answer = SyncAnswer(error=found) if isinstance(found, ErrorCode) else await self._sync(found, request)
+        lookup = await self._find(request.group_id)
+        answer = SyncAnswer(error=lookup) if isinstance(lookup, ErrorCode) else await self._sync(lookup, request)
         return {
             "error_code": answer.error,
             "protocol_type": answer.protocol_type,
@@ -210,7 +210,7 @@ class GroupHandlers:
             "assignment": answer.assignment,
         }
 
-    async def _sync(self, found: tuple[Shard, Group] | Shard, request: Any) -> SyncAnswer:
+    async def _sync(self, lookup: tuple[Shard, Group] | Shard, request: Any) -> SyncAnswer:
         ticket: asyncio.Future[SyncAnswer] = asyncio.get_running_loop().create_future()
         sync_request = Sync(
             ticket=ticket,
@@ -221,21 +221,21 @@ class GroupHandlers:
             protocol=getattr(request, "protocol_name", None),
             assignments={row.member_id: row.assignment for row in request.assignments},
         )
-        if isinstance(found, Shard):
-            return self._classic_members.sync(found, request.group_id, sync_request)
-        shard, group = found
+        if isinstance(lookup, Shard):
+            return self._classic_members.sync(lookup, request.group_id, sync_request)
+        shard, group = lookup
         self._coordinator.act(shard, group, group.sync(sync_request, self._coordinator.now_ms()))
         return await self._await_response(shard, group, ticket)
 
     async def heartbeat(self, header: RequestHeader, request: Any) -> Fields:
-        found = await self._find(request.group_id)
-        if isinstance(found, ErrorCode):
-            return {"error_code": found}
+        lookup = await self._find(request.group_id)
+        if isinstance(lookup, ErrorCode):
+            return {"error_code": lookup}
         instance_id = getattr(request, "group_instance_id", None)
-        if isinstance(found, Shard):
+        if isinstance(lookup, Shard):
             identity = request.member_id, instance_id, request.generation_id
-            return {"error_code": self._classic_members.heartbeat(found, request.group_id, *identity)}
-        shard, group = found
+            return {"error_code": self._classic_members.heartbeat(lookup, request.group_id, *identity)}
+        shard, group = lookup
         now_ms = self._coordinator.now_ms()
         error = group.heartbeat(request.member_id, instance_id, request.generation_id, now_ms)
         self._coordinator.arm(shard, group)
@@ -243,16 +243,16 @@ class GroupHandlers:
 
     async def leave_group(self, header: RequestHeader, request: Any) -> Fields:
         """Before version 3, one member leaves per request. Later versions return an error code for each member."""
-        found = await self._find(request.group_id)
+        lookup = await self._find(request.group_id)
         if header.version < 3:
             leaving = [(request.member_id, None)]
-        elif isinstance(found, ErrorCode) and found is not ErrorCode.UNKNOWN_MEMBER_ID:
-            return {"error_code": found}
+        elif isinstance(lookup, ErrorCode) and lookup is not ErrorCode.UNKNOWN_MEMBER_ID:
+            return {"error_code": lookup}
         else:
             leaving = [(member.member_id, member.group_instance_id) for member in request.members]
-        errors = [self._leave(found, request.group_id, *member) async for member in in_turns(leaving, _YIELD_EVERY)]
-        if isinstance(found, tuple):
-            self._recount(*found)
+        errors = [self._leave(lookup, request.group_id, *member) async for member in in_turns(leaving, _YIELD_EVERY)]
+        if isinstance(lookup, tuple):
+            self._recount(*lookup)
         if header.version < 3:
             return {"error_code": errors[0]}
         members = [
@@ -261,17 +261,17 @@ class GroupHandlers:
         ]
         return {"error_code": ErrorCode.NONE, "members": members}
 
-    def _leave(self, found: _Lookup, group_id: str, member_id: str, instance_id: str | None) -> ErrorCode:
-        if isinstance(found, ErrorCode):
-            return found
-        if isinstance(found, Shard):
-            removed = group_id not in found.consumers
+    def _leave(self, lookup: _Lookup, group_id: str, member_id: str, instance_id: str | None) -> ErrorCode:
+        if isinstance(lookup, ErrorCode):
+            return lookup
+        if isinstance(lookup, Shard):
+            removed = group_id not in lookup.consumers
             return (
                 ErrorCode.UNKNOWN_MEMBER_ID
                 if removed
-                else self._classic_members.leave(found, group_id, member_id, instance_id)
+                else self._classic_members.leave(lookup, group_id, member_id, instance_id)
             )
-        shard, group = found
+        shard, group = lookup
         error, actions = group.leave(member_id, instance_id, self._coordinator.now_ms())
         self._coordinator.act(shard, group, actions)
         return error

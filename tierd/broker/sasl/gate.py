@@ -76,18 +76,18 @@ class SaslGate:
 
     def _reject_unexpected(self, header: RequestHeader, connection: Connection) -> Answer:
         """Fail an unexpected request. Kafka answers any request during the token phase; tierd only these two."""
-        answer = None
+        response = None
         if self._state is _State.TOKENS and not self._mechanism_changed and is_served(header.api_key, header.version):
             if header.api_key == _HANDSHAKE:
-                answer = _encode_response(header, error_code=ErrorCode.ILLEGAL_SASL_STATE, mechanisms=())
+                response = _encode_response(header, error_code=ErrorCode.ILLEGAL_SASL_STATE, mechanisms=())
             elif header.api_key == _VERSIONS:
-                answer = _encode_response(header, error_code=ErrorCode.ILLEGAL_SASL_STATE)
-        why = (
+                response = _encode_response(header, error_code=ErrorCode.ILLEGAL_SASL_STATE)
+        reason = (
             "mechanism changed on re-authentication"
             if self._mechanism_changed
             else f"unexpected API key {header.api_key}"
         )
-        return self._fail(AuthenticationFailed(why), connection, answer)
+        return self._fail(AuthenticationFailed(reason), connection, response)
 
     def _serve_authenticated(self, frame: memoryview, connection: Connection) -> Answer:
         if self._expires_ms is not None and self._config.clock.monotonic_ms() > self._expires_ms:
@@ -112,46 +112,46 @@ class SaslGate:
     def _handshake(self, header: RequestHeader, mechanism: str, connection: Connection) -> Answer:
         exchange = self._config.begin(mechanism)
         code = ErrorCode.NONE if exchange is not None else ErrorCode.UNSUPPORTED_SASL_MECHANISM
-        answer = _encode_response(header, error_code=code, mechanisms=tuple(self._config.mechanisms))
+        response = _encode_response(header, error_code=code, mechanisms=tuple(self._config.mechanisms))
         if exchange is None:
             error = AuthenticationFailed(f"mechanism {mechanism[:40]!r} is not enabled")
-            return self._fail(error, connection, answer)
+            return self._fail(error, connection, response)
         # Like Kafka, accept a handshake that changes the mechanism, and reject the next request.
         self._mechanism_changed = self._previous_principal is not None and mechanism != self._mechanism
         self._mechanism = mechanism
         self._exchange = exchange
         self._state = _State.RAW_TOKENS if header.version == 0 else _State.TOKENS
-        return answer
+        return response
 
     async def _token(self, header: RequestHeader, token: bytes, connection: Connection) -> Reply | None:
         try:
-            answer, lifetime_ms = await self._step(token, connection)
+            response, lifetime_ms = await self._step(token, connection)
         except AuthenticationFailed as error:
             code = ErrorCode.SASL_AUTHENTICATION_FAILED
             message = error.client_message or self._generic_message()
             reply = _encode_response(header, error_code=code, error_message=message, auth_bytes=b"")
             return await self._fail(error, connection, reply)
         lifetime = {} if header.version == 0 else {"session_lifetime": lifetime_ms or 0}
-        return _encode_response(header, error_code=ErrorCode.NONE, error_message="", auth_bytes=answer, **lifetime)
+        return _encode_response(header, error_code=ErrorCode.NONE, error_message="", auth_bytes=response, **lifetime)
 
     async def _raw_token(self, token: bytes, connection: Connection) -> Reply | None:
         try:
-            answer, _ = await self._step(token, connection)
+            response, _ = await self._step(token, connection)
         except AuthenticationFailed as error:
             return await self._fail(error, connection, None)
-        return len(answer).to_bytes(4, "big") + answer
+        return len(response).to_bytes(4, "big") + response
 
     async def _step(self, token: bytes, connection: Connection) -> tuple[bytes, int | None]:
         """Return the response token and, on success, the session lifetime. May raise AuthenticationFailed."""
         exchange = self._exchange
         assert exchange is not None
         try:
-            answer = await exchange.step(token)
+            response = await exchange.step(token)
         except AuthenticationFailed:
             raise
         except (TierdError, OSError) as error:
             raise AuthenticationFailed(f"cannot read user credentials: {error}") from error
-        return answer, None if exchange.user is None else self._complete(exchange, exchange.user, connection)
+        return response, None if exchange.user is None else self._complete(exchange, exchange.user, connection)
 
     def _complete(self, exchange: Exchange, user: str, connection: Connection) -> int | None:
         principal = Principal(USER, user)

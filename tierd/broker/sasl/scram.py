@@ -120,9 +120,9 @@ class ScramExchange:
             raise authorization_id_error(name)
         credential, known = await self._look_up(name, self._mechanism)
         nonce = match["nonce"] + base64.b64encode(os.urandom(_NONCE_BYTES)).decode()
-        answer = f"r={nonce},s={base64.b64encode(credential.salt).decode()},i={credential.iterations}"
-        self._challenge = _Challenge(name, credential, known, match["gs2"], f"{match['bare']},{answer}", nonce)
-        return answer.encode()
+        response = f"r={nonce},s={base64.b64encode(credential.salt).decode()},i={credential.iterations}"
+        self._challenge = _Challenge(name, credential, known, match["gs2"], f"{match['bare']},{response}", nonce)
+        return response.encode()
 
     async def _final(self, message: str, challenge: "_Challenge") -> bytes:
         match = _CLIENT_FINAL.fullmatch(message)

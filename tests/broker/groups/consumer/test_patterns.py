@@ -25,7 +25,7 @@ def test_whole_names_match_as_far_as_one_sees_them() -> None:
     assert matching("orders") == {"orders"}
     assert matching(".*(?:orders|t1).*") == {"orders", "orders-v2", "t1"}
     assert patterns.matching(lambda topic: topic != "t2")("t.?") == {"t", "t1"}
-    assert matching(r"\pL+") == frozenset(), "another broker may have let it in"
+    assert matching("(?=t)t") == frozenset(), "another broker may have let it in"
     del topics.ids["orders"]
     topics.ids["t3"] = Uuid(b"3" * 16)
     assert patterns.matching(everything)("orders") == frozenset()

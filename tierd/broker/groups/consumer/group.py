@@ -64,8 +64,8 @@ class ConsumerGroup:
             self.wake_ms = deadline_ms
         return deadline_ms
 
-    def become(self, state: ConsumerState, now_ms: int, wall_ms: int, *, heard: str | None = None) -> None:
-        """Install a state that has been persisted. *heard* is the member whose heartbeat produced it."""
+    def become(self, state: ConsumerState, now_ms: int, wall_ms: int, *, sender: str | None = None) -> None:
+        """Install a state that has been persisted. *sender* is the member whose heartbeat produced it."""
         if self.state.members and not state.members:
             self.emptied_ms = wall_ms
         self.state = state
@@ -73,10 +73,10 @@ class ConsumerGroup:
             del self._deadlines[member_id]
             self._revoke_by.pop(member_id, None)
             self._join_by.pop(member_id, None)
-        if heard is not None and heard in state.members:
-            self._join_by.pop(heard, None)
-            self.hear(heard, now_ms)
-            self._track_revocation(heard, now_ms)
+        if sender is not None and sender in state.members:
+            self._join_by.pop(sender, None)
+            self.hear(sender, now_ms)
+            self._track_revocation(sender, now_ms)
 
     def hear(self, member_id: str, now_ms: int) -> None:
         self._deadlines[member_id] = self._wake_by(now_ms + self._session_timeout_ms(member_id))

@@ -44,12 +44,12 @@ class ConsumerGroups:
         self._timers: Alarms[tuple[Shard, ConsumerGroup]] = Alarms(coordinator.now_ms, self.run_due)
         coordinator.on_read = self._on_shard_loaded
 
-    async def beat(self, group_id: str, beat: Beat, sees: Callable[[str], bool]) -> Heard | None:
-        """Process a heartbeat; return None if the member left. *sees* filters topics. Raise ConsumerGroupError."""
+    async def beat(self, group_id: str, beat: Beat, is_visible: Callable[[str], bool]) -> Heard | None:
+        """Process a heartbeat; return None if the member left. *is_visible* filters the topics that a regex matches."""
         try:
             shard = await self._coordinator.shard(group_id)
             if beat.epoch >= JOINING:
-                return self._process_heartbeat(shard, group_id, beat, sees)
+                return self._process_heartbeat(shard, group_id, beat, is_visible)
             group = self._get_group(shard, group_id)
             self._apply(shard, group, left(group.state, beat))
         except NotReady as error:
@@ -75,13 +75,13 @@ class ConsumerGroups:
             return error.code
         return ErrorCode.NONE
 
-    def _process_heartbeat(self, shard: Shard, group_id: str, beat: Beat, sees: Callable[[str], bool]) -> Heard:
+    def _process_heartbeat(self, shard: Shard, group_id: str, beat: Beat, is_visible: Callable[[str], bool]) -> Heard:
         group = (
             self._get_or_create_group(shard, group_id) if beat.epoch == JOINING else self._get_group(shard, group_id)
         )
-        return self.hear(shard, group, beat, sees)
+        return self.hear(shard, group, beat, is_visible)
 
-    def hear(self, shard: Shard, group: ConsumerGroup, beat: Beat, sees: Callable[[str], bool]) -> Heard:
+    def hear(self, shard: Shard, group: ConsumerGroup, beat: Beat, is_visible: Callable[[str], bool]) -> Heard:
         """Process a heartbeat for *group*. If only classic members remain, downgrade it to a classic group.
 
         Raise ConsumerGroupError, CoordinatorNotAvailable or GroupMemoryFull on failure.
@@ -90,11 +90,11 @@ class ConsumerGroups:
         refresh = group.looked_ms is None or now_ms - group.looked_ms >= _REFRESH_INTERVAL_MS
         max_size = self._coordinator.limits.consumer_max_size
         old = group.state
-        matching = self._patterns.matching(sees)
+        matching = self._patterns.matching(is_visible)
         new = beaten(old, beat, self._topics.layout, matching, max_members=max_size, refresh=refresh)
         if new is not old:
             self._coordinator.memory.check(group.growth_bytes(new), group.id)
-        self._apply(shard, group, new, heard=beat.member_id)
+        self._apply(shard, group, new, sender=beat.member_id)
         if refresh:
             group.looked_ms = now_ms
         member, before = new.members[beat.member_id], old.members.get(beat.member_id)
@@ -120,9 +120,9 @@ class ConsumerGroups:
         for group in shard.consumers.values():
             self.arm(shard, group)
 
-    def _apply(self, shard: Shard, group: ConsumerGroup, new: ConsumerState, *, heard: str | None = None) -> None:
+    def _apply(self, shard: Shard, group: ConsumerGroup, new: ConsumerState, *, sender: str | None = None) -> None:
         """Persist and install *new*. If the write fails or a record is too large, raise and change nothing."""
-        if new.is_classic and self._downgrade(shard, group, new, heard=heard):
+        if new.is_classic and self._downgrade(shard, group, new, sender=sender):
             return
         old = group.state if group.id in shard.consumers else None
         classic = shard.groups.get(group.id)
@@ -131,17 +131,17 @@ class ConsumerGroups:
         if classic is not None:
             self._coordinator.let_go(shard, classic, ErrorCode.REBALANCE_IN_PROGRESS)
         shard.consumers[group.id] = group
-        group.become(new, self._coordinator.now_ms(), self._coordinator.wall_ms(), heard=heard)
+        group.become(new, self._coordinator.now_ms(), self._coordinator.wall_ms(), sender=sender)
         if new is not old:
             self._coordinator.memory.recount(group)
         self.arm(shard, group)
 
-    def _downgrade(self, shard: Shard, group: ConsumerGroup, new: ConsumerState, *, heard: str | None) -> bool:
+    def _downgrade(self, shard: Shard, group: ConsumerGroup, new: ConsumerState, *, sender: str | None) -> bool:
         """Convert the group to a classic one. Return False, changing nothing, if its record would be too large.
 
         No rebalance is needed if a static member switched protocols and no assignment changed.
         """
-        settled = heard is not None and new.epoch == group.state.epoch and new.name == "Stable"
+        settled = sender is not None and new.epoch == group.state.epoch and new.name == "Stable"
         stored = given_back(new, group.state.epoch, self._topics.name_of)
         record = encode_group_key(group.id), encode_group(stored, self._coordinator.wall_ms())
         if len(record[1]) > self._coordinator.most_record_bytes:
@@ -178,7 +178,7 @@ class ConsumerGroups:
             self.arm(shard, group)
             return
         try:
-            self._apply(shard, group, without(group.state, expired), heard=None)
+            self._apply(shard, group, without(group.state, expired), sender=None)
         except (NotReady, Refused) as error:
             log.warning("cannot remove expired members", extra={"group": group.id, "why": str(error)})
             self.arm(shard, group, now_ms + _RETRY_MS)

@@ -97,12 +97,12 @@ def assignment_of(member: ConsumerMember, name_of: TopicName) -> bytes:
     return encode_assignment(version, [(name, partition) for name, partition in named if name is not None])
 
 
-def common(state: ConsumerState, *, but: str | None = None) -> list[str]:
-    """Return the protocols that all classic members except *but* support, in the first member's order."""
+def common(state: ConsumerState, *, excluding: str | None = None) -> list[str]:
+    """Return the protocols that all classic members other than *excluding* support, in the first member's order."""
     supported = [
         tuple(name for name, _ in member.classic.protocols)
         for member in state.members.values()
-        if member.classic is not None and member.id != but
+        if member.classic is not None and member.id != excluding
     ]
     shared = common_protocols(supported)
     return [name for name in (supported[0] if supported else ()) if name in shared]

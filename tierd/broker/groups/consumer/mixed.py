@@ -37,11 +37,11 @@ class MixedGroups:
         self._groups = groups
         self._topics = topics
 
-    def join(self, shard: Shard, group_id: str, request: Join, sees: Callable[[str], bool]) -> JoinAnswer | None:
+    def join(self, shard: Shard, group_id: str, request: Join, is_visible: Callable[[str], bool]) -> JoinAnswer | None:
         """Return None if the group was downgraded and is rebalancing; the caller then joins the classic group."""
         group = shard.consumers[group_id]
         member_id = request.member_id or request.fresh_id
-        shared = set(common(group.state, but=member_id))
+        shared = set(common(group.state, excluding=member_id))
         supported = {name for name, _ in request.protocols}
         if request.protocol_type != CONSUMER or (shared and shared.isdisjoint(supported)):
             return JoinAnswer(error=ErrorCode.INCONSISTENT_GROUP_PROTOCOL, member_id=request.member_id)
@@ -53,7 +53,7 @@ class MixedGroups:
                 id_error = ErrorCode.UNKNOWN_MEMBER_ID if static is None else ErrorCode.FENCED_INSTANCE_ID
                 return JoinAnswer(error=id_error, member_id=request.member_id)
         try:
-            result = self._groups.hear(shard, group, self._to_heartbeat(group.state, request, member_id), sees)
+            result = self._groups.hear(shard, group, self._to_heartbeat(group.state, request, member_id), is_visible)
         except (Refused, NotUnderstood) as error:
             code = error.code if isinstance(error, Refused) else ErrorCode.INCONSISTENT_GROUP_PROTOCOL
             return JoinAnswer(error=code, member_id=request.member_id)

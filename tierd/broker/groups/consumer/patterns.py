@@ -39,9 +39,9 @@ class Patterns:
         """For each regex, least recently used first: the topic names that were tested, and those that matched."""
         self._matched_count = 0
 
-    def matching(self, sees: Callable[[str], bool]) -> Matching:
-        """Return a resolver for the topics that fully match a regex and pass *sees*. It lists the topics only once,
-        however many members use a regex, so it is valid only until the next await."""
+    def matching(self, is_visible: Callable[[str], bool]) -> Matching:
+        """Return a resolver for the visible topics that fully match a regex. It lists the topics only once, however
+        many members use a regex, so it is valid only until the next await."""
         resolved: dict[str, frozenset[str]] = {}
 
         def topics(pattern: str) -> frozenset[str]:
@@ -49,7 +49,7 @@ class Patterns:
                 self._refresh_names()
             if pattern not in resolved:
                 matched = self._resolve(pattern)
-                visible = frozenset(filter(sees, matched))
+                visible = frozenset(filter(is_visible, matched))
                 resolved[pattern] = visible if len(visible) < len(matched) else matched  # share the set where possible
             return resolved[pattern]
 

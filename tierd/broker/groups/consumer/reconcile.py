@@ -32,13 +32,13 @@ def reconciled(
     return _updated(member, epoch, state, target - unreleased, NOTHING)
 
 
-def held_of(wanted: Places, others: Iterable[ConsumerMember]) -> Places:
-    """Return the partitions in *wanted* that one of *others* may still be consuming."""
+def held_of(partitions: Places, others: Iterable[ConsumerMember]) -> Places:
+    """Return those of *partitions* that one of *others* may still be consuming."""
     taken: set[Place] = set()
     for other in others:
-        for held in (other.assigned, other.revoking):
-            if not held.isdisjoint(wanted):
-                taken |= held & wanted
+        for owned in (other.assigned, other.revoking):
+            if not owned.isdisjoint(partitions):
+                taken |= owned & partitions
     return frozenset(taken)
 
 

@@ -154,7 +154,7 @@ def _join(state: ConsumerState, beat: Beat, max_members: int) -> ConsumerState:
             f"Static member {beat.member_id} with instance id {beat.instance_id} cannot join the group because the "
             f"instance id is owned by member {old.id}.",
         )
-    fresh = replace(
+    replacement = replace(
         old,
         id=beat.member_id,
         instance_id=instance_id,
@@ -168,8 +168,8 @@ def _join(state: ConsumerState, beat: Beat, max_members: int) -> ConsumerState:
     members = {key: member for key, member in state.members.items() if key != old.id}
     target = {key: tps for key, tps in state.target.items() if key != old.id}
     if old.id in state.target:
-        target[fresh.id] = state.target[old.id]
-    return replace(state, members={**members, fresh.id: fresh}, target=target)
+        target[replacement.id] = state.target[old.id]
+    return replace(state, members={**members, replacement.id: replacement}, target=target)
 
 
 def _find_static(state: ConsumerState, beat: Beat) -> ConsumerMember | None:

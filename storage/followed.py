@@ -271,7 +271,7 @@ class FollowedLog(Log):
     # -- reading --
 
     def read(self, offset: int, max_bytes: int, *, committed: bool) -> LogSlice:
-        """See `ReadableLog.read`. Empty, too, where the files are gone: the bucket has it."""
+        """See `Log.read`. Empty, too, where the files are gone: the bucket has it."""
         if not self.local_start <= offset <= self.log_end:
             raise OffsetOutOfRange(offset, self.local_start, self.log_end)
         stop = self.last_stable if committed else self.high_watermark

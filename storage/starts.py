@@ -7,15 +7,15 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from tierd.base.ids import TopicPartition
+from tierd.storage.log import Log
 from tierd.storage.names import LOG_START_CHECKPOINT
 from tierd.storage.offset_files import OffsetFiles, PreparedFile
-from tierd.storage.readable import ReadableLog
 
 
 class LogStarts:
     """Of one data directory."""
 
-    def __init__(self, files: OffsetFiles, logs: Mapping[TopicPartition, ReadableLog]) -> None:
+    def __init__(self, files: OffsetFiles, logs: Mapping[TopicPartition, Log]) -> None:
         self._files = files
         self._logs = logs
         self._durable: dict[TopicPartition, int] = {}

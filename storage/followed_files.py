@@ -18,8 +18,7 @@ from tierd.storage.identity import topic_id_of
 from tierd.storage.indexcache import IndexCache
 from tierd.storage.inspection import SegmentFiles, measure_segment, resolve_files
 from tierd.storage.names import Suffix
-from tierd.storage.recovery import build_indexes
-from tierd.storage.remaking import Remade, RemadeAborted, RemadeIndexes
+from tierd.storage.remaking import Remade, RemadeAborted, RemadeIndexes, build_indexes
 from tierd.storage.segment import Indexes, Segment
 from tierd.storage.txn_rebuild import find_aborted
 from tierd.storage.txnindex import ENTRY_BYTES as TXN_ENTRY_BYTES

@@ -29,9 +29,9 @@ from tierd.storage.names import PARTITION_METADATA, Mark, Suffix, parse_segment_
 from tierd.storage.producers import Producers
 from tierd.storage.progress import Meter
 from tierd.storage.recall import recall
-from tierd.storage.recovery import Cut, Recovery, rebuild_indexes, walk_segment
-from tierd.storage.roll import remove_files
-from tierd.storage.segment import Segment, is_sealed, read_aborted, read_indexes
+from tierd.storage.recovery import Cut, Recovery
+from tierd.storage.remaking import rebuild_indexes, walk_segment
+from tierd.storage.segment import Segment, is_sealed, read_aborted, read_indexes, remove_files
 from tierd.storage.segments import Segments
 from tierd.storage.snapshots import Snapshots
 from tierd.storage.txn_listed import TxnListed

@@ -13,7 +13,6 @@ from tierd.base.errors import CorruptFile
 from tierd.base.ids import TopicPartition
 from tierd.storage.aborted import AbortedEntries
 from tierd.storage.batch import BatchHeader, size_at
-from tierd.storage.errors import UnknownFormat
 from tierd.storage.gaps import Gap
 from tierd.storage.header import LENGTH_END, MIN_BATCH_BYTES
 from tierd.storage.indexing import IndexBuilder
@@ -21,14 +20,12 @@ from tierd.storage.lineage import Lineage
 from tierd.storage.names import Suffix
 from tierd.storage.producers import CompletedTxn, Producers
 from tierd.storage.progress import Meter
+from tierd.storage.remaking import walk_segment
 from tierd.storage.replay import aborted_entry, take_in
-from tierd.storage.scan import SegmentScan, pread, scan_segment
-from tierd.storage.segment import Indexes, Segment, read_aborted
+from tierd.storage.scan import scan_segment
+from tierd.storage.segment import Segment, read_aborted
 from tierd.storage.setaside import SetAside
 from tierd.storage.txnindex import AbortedEntry
-
-OnBatch = Callable[[int, int, BatchHeader], None]
-"""(descriptor, position, header) of each good batch."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,70 +38,6 @@ class Cut:
     position: int
     size_bytes: int
     reason: str
-
-
-def walk_segment(
-    segment: Segment,
-    on_batch: OnBatch,
-    stop: int | None = None,
-    meter: Meter | None = None,
-    size_bytes: int | None = None,
-) -> SegmentScan:
-    """Walk the good batches of a segment, or of its first *size_bytes*; those at or above *stop*, the next segment's
-    base, are not good.
-
-    Any thread: the descriptor is its own. *meter* already expects the segment. Raises UnknownFormat, so that no
-    caller repairs such a batch.
-    """
-    size_bytes = segment.size_bytes if size_bytes is None else size_bytes
-    with segment.handle.path.open("rb", buffering=0) as file:
-        fd = file.fileno()
-        os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_SEQUENTIAL)
-        read = pread(fd) if meter is None else meter.counted(pread(fd))
-        scan = scan_segment(read, size_bytes, segment.base, segment.where)
-        end = segment.base
-        for position, header in scan:
-            if stop is not None and header.last_offset >= stop:
-                scan.good_bytes = position
-                scan.next_offset = header.base_offset if header.base_offset < stop else end
-                scan.problem = CorruptFile(
-                    segment.where, position, f"offset {header.last_offset} is the next segment's"
-                )
-                break
-            end = header.next_offset
-            on_batch(fd, position, header)
-    if isinstance(scan.problem, UnknownFormat):
-        raise scan.problem
-    if meter is not None:
-        meter.segment_done()
-    return scan
-
-
-def build_indexes(
-    segment: Segment,
-    interval_bytes: int,
-    meter: Meter | None = None,
-    stop: int | None = None,
-    size_bytes: int | None = None,
-) -> tuple[Indexes, int]:
-    """Both indexes of a closed segment from its log, as far as that is good and below *stop*, and the offset after
-    it. Any thread."""
-    builder = IndexBuilder(segment.base)
-
-    def on_batch(_: int, position: int, header: BatchHeader) -> None:
-        builder.note(position, header.size_bytes, header.last_offset, header.max_timestamp_ms, interval_bytes)
-
-    scan = walk_segment(segment, on_batch, stop, meter, size_bytes)
-    builder.note_time()
-    return Indexes(builder.offsets, builder.times), scan.next_offset
-
-
-def rebuild_indexes(segment: Segment, disk: Disk, interval_bytes: int, meter: Meter, stop: int | None) -> None:
-    """Write the indexes that `build_indexes` makes."""
-    indexes, _ = build_indexes(segment, interval_bytes, meter, stop)
-    for suffix, raw in ((Suffix.INDEX, indexes.offsets.to_bytes()), (Suffix.TIME_INDEX, indexes.times.to_bytes())):
-        disk.write_new(segment.path(suffix), raw)
-        disk.fsync_file(segment.path(suffix))
 
 
 def cut_off(

@@ -8,9 +8,8 @@ from tierd.storage.fdcache import FdCache
 from tierd.storage.header import NO_TIMESTAMP
 from tierd.storage.index import MAX_RELATIVE
 from tierd.storage.indexcache import IndexCache
-from tierd.storage.names import Suffix
 from tierd.storage.producers import Producers
-from tierd.storage.segment import Segment
+from tierd.storage.segment import Segment, remove_files
 from tierd.storage.segments import Segments
 from tierd.storage.snapshots import Snapshots
 
@@ -75,13 +74,3 @@ def roll_segments(
     if aborted is not None and active.has_txn_index:
         indexes.keep_aborted(active, aborted)
     segments.append(segment)
-
-
-def remove_files(segment: Segment, disk: Disk) -> None:
-    """Undo `create_files`, as far as it came."""
-    segment.handle.drop()
-    for suffix in (Suffix.LOG, Suffix.INDEX, Suffix.TIME_INDEX):
-        try:
-            disk.unlink(segment.path(suffix))
-        except FileNotFoundError:
-            continue

@@ -311,3 +311,13 @@ def tail_of(path: Path, entry_bytes: int) -> bytes:
         size = os.fstat(file.fileno()).st_size
         last = os.pread(file.fileno(), entry_bytes, max(0, size - entry_bytes))
         return last if any(last) and not size % entry_bytes else file.readall()
+
+
+def remove_files(segment: Segment, disk: Disk) -> None:
+    """Undo `create_files`, as far as it came."""
+    segment.handle.drop()
+    for suffix in (Suffix.LOG, Suffix.INDEX, Suffix.TIME_INDEX):
+        try:
+            disk.unlink(segment.path(suffix))
+        except FileNotFoundError:
+            continue

@@ -12,7 +12,7 @@ from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.spans import uncovered
 from tierd.config.resolve import is_internal
 from tierd.config.topic import TopicSettings
-from tierd.storage.appending import Appended, SeedFiles, restart_empty, set_aside, stamp, write_whole
+from tierd.storage.appending import Appended, stamp, write_whole
 from tierd.storage.batch import BatchHeader, ControlType, encode_control_batch, patch
 from tierd.storage.compaction.of_log import Compaction
 from tierd.storage.context import LogContext
@@ -21,7 +21,7 @@ from tierd.storage.errors import OffsetOutOfRange, ReadOnly, StorageFailed, Tran
 from tierd.storage.flush import Durability, FlushJob, flush_due
 from tierd.storage.gaps import Gap, Gaps
 from tierd.storage.header import TRANSACTIONAL
-from tierd.storage.healing import memory_of, recall
+from tierd.storage.healing import SeedFiles, memory_of, recall, restart_empty, set_aside
 from tierd.storage.loader import LoadedLog
 from tierd.storage.log_read import LogReader, SegmentsChanged
 from tierd.storage.look import Looking, look_at

@@ -16,22 +16,17 @@ from tierd.base.errors import CorruptFile
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.base.spans import Awaited
 from tierd.config.topic import TopicSettings
-from tierd.storage.aborted import AbortedEntries
 from tierd.storage.context import LogContext
 from tierd.storage.epochs import EpochEntry
 from tierd.storage.errors import OffsetOutOfRange, ReadFailed
 from tierd.storage.followed_end import GrowingEnd
 from tierd.storage.followed_files import context_for_others, look_for_aborts, measure_closed, segments_in
-from tierd.storage.indexing import IndexBuilder
 from tierd.storage.lineage import Lineage
-from tierd.storage.loader import LoadedLog
 from tierd.storage.log import Log
 from tierd.storage.log_read import is_latest
 from tierd.storage.names import Suffix, partition_directory, segment_file
-from tierd.storage.producers import Producers
+from tierd.storage.remote_only import placeholder_segment, placeholder_state
 from tierd.storage.segment import Segment
-from tierd.storage.segments import Segments
-from tierd.storage.snapshots import Snapshots
 from tierd.storage.timelookup import Search
 from tierd.storage.view import EMPTY_SLICE, AbortedTxn, FollowedPartition, LogSlice, TimestampOffset
 
@@ -87,16 +82,7 @@ class FollowedLog(Log):
 
     def __init__(self, logs: FollowedLogs, name: TopicPartition, topic_id: Uuid, settings: TopicSettings) -> None:
         context, directory = logs.context, logs.home / partition_directory(name)
-        loaded = LoadedLog(
-            Segments([_nothing(directory, 0, context)]),
-            Producers(),
-            Lineage(directory, context.disk, []),
-            Snapshots(directory, context.disk, ()),
-            log_start=0,
-            log_end=0,
-            recovery_point=0,
-            listed=context.set_aside.txn_listed(name, topic_id),
-        )
+        loaded = placeholder_state(context, directory, name, topic_id)
         super().__init__(context, name, topic_id, directory, settings, loaded)
         self.read_only = READ_ONLY
         self._logs = logs
@@ -171,7 +157,7 @@ class FollowedLog(Log):
         self._logs.rests(self)
         if self._end is not None:
             self._end = None
-            for segment in self._segments.restart(_nothing(self.directory, self.local_start, self._context)):
+            for segment in self._segments.restart(placeholder_segment(self.directory, self.local_start, self._context)):
                 self._context.indexes.forget(segment)
                 segment.handle.drop()
 
@@ -350,12 +336,6 @@ class FollowedLog(Log):
         lineage.precede(self._bucket.epochs)
         self._lineage = lineage
         self._epochs_known = True
-
-
-def _nothing(directory: Path, base: int, context: LogContext) -> Segment:
-    empty = Segment(directory, base, context.fds)
-    empty.builder, empty.aborted, empty.checked = IndexBuilder(base), AbortedEntries(), True
-    return empty
 
 
 def _must_look_anew(before: FollowedPartition, now: FollowedPartition) -> bool:

@@ -40,19 +40,26 @@ def remote_only(
     *home* is the data directory of *context*; nothing of the log is ever made there. Loop thread only.
     """
     directory = home / partition_directory(name)
-    empty = Segment(directory, local_start, context.fds)
-    empty.builder, empty.aborted, empty.checked = IndexBuilder(local_start), AbortedEntries(), True
-    loaded = LoadedLog(
-        Segments([empty]),
-        Producers(),
-        Lineage(directory, context.disk, list(epochs)),
-        Snapshots(directory, context.disk, ()),
-        log_start,
-        log_end,
-        log_end,
-        context.set_aside.txn_listed(name, topic_id),
-    )
+    loaded = placeholder_state(context, directory, name, topic_id, local_start)
+    loaded.log_start, loaded.log_end, loaded.recovery_point = log_start, log_end, log_end
+    loaded.lineage.replace(list(epochs))
     made = Log(context, name, topic_id, directory, settings, loaded)
     made.read_only = READ_ONLY
     made.high_watermark, made.last_stable = log_end, last_stable
     return made
+
+
+def placeholder_segment(directory: Path, base: int, context: LogContext) -> Segment:
+    """Return an empty active segment that has no files."""
+    empty = Segment(directory, base, context.fds)
+    empty.builder, empty.aborted, empty.checked = IndexBuilder(base), AbortedEntries(), True
+    return empty
+
+
+def placeholder_state(
+    context: LogContext, directory: Path, name: TopicPartition, topic_id: Uuid, base: int = 0
+) -> LoadedLog:
+    """Return the state of an empty log without files, whose only segment starts at *base*."""
+    segments = Segments([placeholder_segment(directory, base, context)])
+    epochs, snapshots = Lineage(directory, context.disk, []), Snapshots(directory, context.disk, ())
+    return LoadedLog(segments, Producers(), epochs, snapshots, 0, 0, 0, context.set_aside.txn_listed(name, topic_id))

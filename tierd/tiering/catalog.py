@@ -38,6 +38,13 @@ from tierd.tiering.rows import (
 )
 from tierd.tiering.segments import RemoteSegment
 
+# Keys of the `meta` table.
+ARCHIVE = "archive_id"
+HELD_EPOCH = "held_epoch"
+"""The epoch of the last claim that was held with this catalog."""
+HEADS_MS = "heads_ms"
+"""The `updated_ms` of the latest heads, stored before they are written. It always increases, so even a recent backup of
+the catalog has a smaller value than any head written since."""
 GAPS = "accepted_gaps"
 _DROPPED = "dropped"
 _PREFIX = "key_prefix"
@@ -399,7 +406,7 @@ class Catalog:
             deleting_bytes=going,
         )
 
-    # --- topics ---------------------------------------------------------------------------------------------------------
+    # --- topics -------------------------------------------------------------------------------------------------------
     def set_topic(self, state: TopicState) -> bool:
         """Keep what the registry says; True when the bucket's topic file has to follow."""
         old = self.topic(state.topic_id)

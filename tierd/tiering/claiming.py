@@ -24,7 +24,8 @@ from tierd.remote.errors import (
 )
 from tierd.remote.failures import BUCKET_ERRORS, is_permanent, printable
 from tierd.remote.view import Claim, ClaimState
-from tierd.tiering.opening import HELD_EPOCH, ArchiveMissing, Survey, Surveyed
+from tierd.tiering.catalog import HELD_EPOCH
+from tierd.tiering.opening import ArchiveMissing, Survey, Surveyed
 from tierd.tiering.options import OpenRequest
 from tierd.tiering.ownership import pending_detail
 from tierd.tiering.runs import (

@@ -6,7 +6,6 @@ Catalog DELETE_STARTED -> manifests, in a request of their own -> the other obje
 import logging
 from collections.abc import Iterator, Sequence
 
-from tierd.base.ids import PartitionId
 from tierd.remote.keys import ObjectKind
 from tierd.remote.open import Bucket
 from tierd.remote.store import DeleteOutcome
@@ -90,8 +89,3 @@ def _abort_uploads(bucket: Bucket, row: CatalogSegment) -> None:
     """Parts of a multipart upload that a failed or killed copy left behind."""
     for upload in list(bucket.store.list_uploads(row.remote.log_key)):
         bucket.store.abort_upload(upload.key, upload.upload_id)
-
-
-def delete_head(bucket: Bucket, topic: str, part: PartitionId) -> None:
-    """The last thing of a deleted topic's partition to go; its pages are left to the sweep."""
-    bucket.store.delete([bucket.keys.head(topic, part.topic_id, part.partition)])

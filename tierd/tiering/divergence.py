@@ -12,10 +12,10 @@ from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.manifest import EpochStart
 from tierd.storage.epochs import parse_epochs
+from tierd.storage.names import LEADER_EPOCH_CHECKPOINT
 from tierd.storage.view import PartitionView
 from tierd.tiering.catalog import Catalog
 from tierd.tiering.segments import RemoteSegment
-from tierd.tiering.sidecars import EPOCHS_FILE
 
 _UNCLAIMED = "unclaimed"
 
@@ -58,7 +58,7 @@ def epoch_at(epochs: Sequence[EpochStart], offset: int) -> int | None:
 def local_epochs(view: PartitionView) -> tuple[EpochStart, ...]:
     """Those of the local checkpoint; empty when there is none to read."""
     try:
-        entries = parse_epochs((view.directory / EPOCHS_FILE).read_bytes(), EPOCHS_FILE)
+        entries = parse_epochs((view.directory / LEADER_EPOCH_CHECKPOINT).read_bytes(), LEADER_EPOCH_CHECKPOINT)
     except (FileNotFoundError, CorruptFile):
         return ()
     return tuple(EpochStart(entry.epoch, entry.start_offset) for entry in entries)

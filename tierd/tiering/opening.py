@@ -24,7 +24,7 @@ from tierd.remote.keys import HeadKey, TopicFileKey
 from tierd.remote.open import Bucket
 from tierd.remote.owner import OwnerClaim
 from tierd.remote.topics import TopicFile, list_topic_keys, read_topic
-from tierd.tiering.catalog import Catalog
+from tierd.tiering.catalog import ARCHIVE, HEADS_MS, HELD_EPOCH, Catalog
 from tierd.tiering.choice import RunStart
 from tierd.tiering.divergence import outside
 from tierd.tiering.intake import Found, list_segments
@@ -43,10 +43,7 @@ Item = TypeVar("Item")
 Result = TypeVar("Result")
 
 _THREADS = 8
-ARCHIVE, _OFFERED, HELD_EPOCH = "archive_id", "archive_offered", "held_epoch"
-HEADS_MS = "heads_ms"
-"""`updated_ms` of the heads that are written now, durable before the first of them. It always grows: a copy of the
-catalog, however young, knows a smaller one than the heads that were written since."""
+_OFFERED = "archive_offered"
 _LATEST_HEADS = 8
 """So many are looked at: several may have the same time, and servers of one bucket not quite the same clock."""
 

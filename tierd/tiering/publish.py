@@ -15,13 +15,12 @@ from tierd.remote.heads import Gap, Head, StoredHead, update_head
 from tierd.remote.key_limits import is_limit_error
 from tierd.remote.topics import TopicFile, put_topic
 from tierd.storage.setaside import SetAside
-from tierd.tiering.deletion import delete_head
+from tierd.tiering.catalog import HEADS_MS
 from tierd.tiering.divergence import local_epochs
 from tierd.tiering.dropped import still_missing
 from tierd.tiering.intake import entry_of
 from tierd.tiering.lifecycle import CopyState
 from tierd.tiering.loss_record import compute_compacted_below, compute_lost
-from tierd.tiering.opening import HEADS_MS
 from tierd.tiering.options import TopicState
 from tierd.tiering.ownership import COMMIT_WITHIN_MS
 from tierd.tiering.rows import CatalogPartition
@@ -144,7 +143,8 @@ class Publisher:
         """The head, then the row, of a deleted topic's partition that has nothing else left. Raises TierdError."""
         async with self._writing:
             bucket, part = self._state.bucket, partition.part
-            await self._state.blocking(lambda: delete_head(bucket, partition.topic, part))
+            key = bucket.keys.head(partition.topic, part.topic_id, part.partition)
+            await self._state.blocking(lambda: bucket.store.delete([key]))  # the sweep deletes its pages
             self._state.catalog.drop_partition(part)
             self._stored.pop(part, None)
 

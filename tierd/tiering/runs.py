@@ -8,9 +8,9 @@ from tierd.base.ids import PartitionId, Uuid
 from tierd.config.resolve import is_internal
 from tierd.remote import owner
 from tierd.remote.owner import OwnerClaim, TopicStart
-from tierd.tiering.catalog import Catalog
+from tierd.tiering.catalog import HELD_EPOCH, Catalog
 from tierd.tiering.divergence import add_unclaimed, forget_unclaimed
-from tierd.tiering.opening import HELD_EPOCH, Surveyed
+from tierd.tiering.opening import Surveyed
 from tierd.tiering.options import OpenRequest
 
 _LAST, _RUN = "last_epoch", "run"

@@ -5,7 +5,7 @@ import pytest
 from kit.clock import FakeClock
 from tierd.base.errors import Archived
 from tierd.remote.errors import ObjectArchived
-from tierd.tiering.reader.frozen import LONGEST_MS, Frozen
+from tierd.tiering.reader.frozen import BACKOFF, Frozen
 
 KEY = "t/0/0.log"
 
@@ -27,11 +27,11 @@ def test_a_frozen_object_is_asked_for_less_and_less_often_until_it_is_thawed() -
         with pytest.raises(Archived, match=r"t/0/0\.log: InvalidObjectState: thaw it"):
             get()
         clock.advance(100)
-    assert asked == [0, 1000, 3000, 7000, 15000, 31000, 63000, 63000 + LONGEST_MS]
+    assert asked == [0, 1000, 3000, 7000, 15000, 31000, 63000, 63000 + BACKOFF.max_ms]
     with pytest.raises(Archived):
         get("another")
     is_thawed = True
-    clock.advance(LONGEST_MS)
+    clock.advance(BACKOFF.max_ms)
     get()
     get()
     assert len(asked) == 11, "a thawed one is asked for as any other"

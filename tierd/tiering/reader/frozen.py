@@ -1,46 +1,44 @@
-"""Objects in a class that has to be thawed: readers come again and again, the bucket is asked less and less often."""
+"""Backoff for objects in an archive storage class (Glacier), so that clients' retries do not each cost a GET."""
 
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
+from tierd.base.backoff import Backoff
 from tierd.base.clock import Clock
 from tierd.remote.errors import ObjectArchived
 
-FIRST_MS: Final = 1_000
-"""First pause; each further one is twice as long, up to LONGEST_MS."""
-LONGEST_MS: Final = 60_000
-"""A thaw takes hours: whoever waits for it does not notice."""
-_OBJECTS = 10_000
-"""So many are remembered, then all are asked for anew."""
+BACKOFF: Final = Backoff(initial_ms=1_000, max_ms=60_000)
+"""An S3 restore takes hours, so one more minute does not matter."""
+_MAX_OBJECTS = 10_000
+"""The table is cleared when it has this many entries."""
 
 
 class Frozen:
-    """Any thread."""
+    """Remembers which objects could not be read because they are archived. Thread-safe."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._lock = threading.Lock()
-        self._known: dict[str, tuple[int, int, ObjectArchived]] = {}
-        """By key: when the bucket said so last, for how long that holds, what it said."""
+        self._failures: dict[str, tuple[int, int, ObjectArchived]] = {}
+        """By key: the earliest time of the next GET, the number of consecutive failures, and the last error."""
 
     @contextmanager
     def asking(self, key: str) -> Iterator[None]:
-        """Around a GET of *key*. Raises ObjectArchived, without that GET while an earlier one says enough."""
+        """Wrap a GET of *key*. During the backoff delay, raise ObjectArchived without running the GET."""
         with self._lock:
-            said_ms, pause_ms, said = self._known.get(key, (0, 0, None))
-        if said is not None and self._clock.monotonic_ms() - said_ms < pause_ms:
-            raise ObjectArchived(key, said.code, said.message)
+            retry_at_ms, failures, last_error = self._failures.get(key, (0, 0, None))
+        if last_error is not None and self._clock.monotonic_ms() < retry_at_ms:
+            raise ObjectArchived(key, last_error.code, last_error.message)
         try:
             yield
         except ObjectArchived as error:
             with self._lock:
-                if len(self._known) >= _OBJECTS:
-                    self._known.clear()
-                pause_ms = min(max(FIRST_MS, 2 * pause_ms), LONGEST_MS)
-                self._known[key] = self._clock.monotonic_ms(), pause_ms, error
+                if len(self._failures) >= _MAX_OBJECTS:
+                    self._failures.clear()
+                self._failures[key] = self._clock.monotonic_ms() + BACKOFF.delay_ms(failures + 1), failures + 1, error
             raise
-        if said is not None:
+        if last_error is not None:
             with self._lock:
-                self._known.pop(key, None)
+                self._failures.pop(key, None)

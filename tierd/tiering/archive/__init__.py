@@ -1,1 +1,1 @@
-"""A bucket that is only read: what it holds is found by LIST again and again, and shown to the broker."""
+"""Archive mode: polls a read-only bucket and reports its topics to the broker."""

@@ -1,4 +1,4 @@
-"""What the small objects of a bucket say, asked for again only when they have changed. Blocking."""
+"""A cache of the bucket's small metadata objects, each of which is read again only if its ETag changes. Blocking."""
 
 import logging
 from collections.abc import Callable, Iterable
@@ -17,39 +17,39 @@ T = TypeVar("T")
 
 @dataclass(slots=True)
 class Documents(Generic[T]):
-    """Objects of one kind by key. *read* may raise NotFound, and CorruptFile: then what it said last still counts."""
+    """Parsed objects of one kind, by key. *read* may raise NotFound, or CorruptFile, in which case the previous value
+    is kept."""
 
     read: Callable[[str], T | None]
     unreadable: tuple[str, ...] = ()
-    """Keys of those that did not parse at the last look; each look tries them again."""
-    _known: dict[str, tuple[str | None, T | None]] = field(default_factory=dict)
-    """With the ETag that it had when it was read; None: it did not parse."""
+    """The keys that failed to parse in the last refresh. Every refresh retries them."""
+    _entries: dict[str, tuple[str | None, T | None]] = field(default_factory=dict)
+    """The ETag and value of each object. The ETag is None if the object failed to parse."""
 
     def look(self, listed: Iterable[ObjectInfo]) -> dict[str, T]:
-        """All of those *listed*, which are all that there are. Raises RemoteUnavailable."""
-        now: dict[str, tuple[str | None, T | None]] = {}
+        """Return the values of the *listed* objects, and forget all others. Raises RemoteUnavailable."""
+        current: dict[str, tuple[str | None, T | None]] = {}
         for info in listed:
-            before = self._known.get(info.key)
-            same = before is not None and before[0] == info.etag != ""  # an empty ETag proves nothing
-            now[info.key] = before if before is not None and same else self._one(info)
-        self._known, self.unreadable = now, tuple(key for key, (etag, _) in now.items() if etag is None)
-        return {key: value for key, (_, value) in now.items() if value is not None}
+            cached = self._entries.get(info.key)
+            is_unchanged = cached is not None and cached[0] == info.etag != ""  # an empty ETag proves nothing
+            current[info.key] = cached if cached is not None and is_unchanged else self._load(info)
+        self._entries, self.unreadable = current, tuple(key for key, (etag, _) in current.items() if etag is None)
+        return {key: value for key, (_, value) in current.items() if value is not None}
 
     def last(self, key: str) -> T | None:
-        """What the object said when it was read last."""
-        return self._known.get(key, ("", None))[1]
+        """Return the most recently read value of *key*."""
+        return self._entries.get(key, ("", None))[1]
 
     def etag(self, key: str) -> str | None:
-        """Of the object as it was read last."""
-        found = self._known.get(key)
+        found = self._entries.get(key)
         return None if found is None else found[0]
 
-    def _one(self, info: ObjectInfo) -> tuple[str | None, T | None]:
+    def _load(self, info: ObjectInfo) -> tuple[str | None, T | None]:
         try:
             return info.etag, reread(lambda: self.read(info.key))
         except NotFound:
             return info.etag, None
         except CorruptFile as error:
             if info.key not in self.unreadable:
-                log.error("an object does not parse: %s", error)
+                log.error("cannot parse a metadata object: %s", error)
             return None, self.last(info.key)

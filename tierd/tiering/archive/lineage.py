@@ -1,7 +1,7 @@
-"""Which segments of a bucket without heads and claims belong to one history, and where offsets are missing. Pure.
+"""Selects the segments of one leader epoch history in a bucket that has no heads or claims. No I/O.
 
-The leader epochs that the newest segment carries decide, as in Kafka (`isRemoteSegmentWithinLeaderEpochs`). Replicas
-close their segments at other offsets, so segments of one history may overlap: they hold the same records there.
+As in Kafka (`isRemoteSegmentWithinLeaderEpochs`), the leader epochs of the newest segment decide. Replicas roll their
+segments at different offsets, so segments of the same history may overlap with identical records.
 """
 
 from collections.abc import Iterable, Sequence
@@ -13,8 +13,8 @@ from tierd.tiering.rows import CatalogSegment
 
 
 def newest(segments: Iterable[CatalogSegment]) -> CatalogSegment | None:
-    """The one of the highest leader epoch, of these the one that ends last: its epochs are those of the partition."""
-    return max(segments, key=lambda one: (_last_epoch(one), one.remote.next_base, one.remote.segment_id), default=None)
+    """Return the segment with the highest leader epoch and then the highest end offset. It defines the history."""
+    return max(segments, key=lambda row: (_last_epoch(row), row.remote.next_base, row.remote.segment_id), default=None)
 
 
 def _last_epoch(segment: CatalogSegment) -> int:
@@ -22,26 +22,26 @@ def _last_epoch(segment: CatalogSegment) -> int:
 
 
 def told(segments: Iterable[CatalogSegment]) -> tuple[EpochStart, ...]:
-    """The epochs that the segments' manifests tell of: where each begins in them."""
+    """Return the start offset of each leader epoch in the segments' manifests."""
     starts: dict[int, int] = {}
-    for one in (epoch for segment in segments for epoch in segment.remote.epochs):
-        starts[one.epoch] = min(one.start, starts.get(one.epoch, one.start))
+    for entry in (epoch for segment in segments for epoch in segment.remote.epochs):
+        starts[entry.epoch] = min(entry.start, starts.get(entry.epoch, entry.start))
     return tuple(EpochStart(epoch, start) for epoch, start in sorted(starts.items()))
 
 
 def belongs(segment: CatalogSegment, lineage: Sequence[EpochStart]) -> bool:
-    """Whether every record of the segment is one of the history with these epochs, ascending."""
+    """Return whether all records of the segment belong to the history given by the ascending epochs in *lineage*."""
     log, own = _with_records(lineage), _with_records(segment.remote.epochs)
     if not log or not own:
-        return True  # nothing says otherwise
+        return True  # there is no evidence against it
     if not log[0].epoch <= own[-1].epoch <= log[-1].epoch:
         return False
-    considered = [one for one in own if one.epoch >= log[0].epoch]
+    considered = [current for current in own if current.epoch >= log[0].epoch]
     following = dict(pairwise(log))
-    known = {one.epoch: one for one in log}
-    for at, one in enumerate(considered):
-        entry = known.get(one.epoch)
-        if entry is None or (at == 0 and entry != log[0] and one.start < entry.start):
+    known = {current.epoch: current for current in log}
+    for at, current in enumerate(considered):
+        entry = known.get(current.epoch)
+        if entry is None or (at == 0 and entry != log[0] and current.start < entry.start):
             return False
         after = following.get(entry)
         if at + 1 < len(considered):
@@ -53,19 +53,19 @@ def belongs(segment: CatalogSegment, lineage: Sequence[EpochStart]) -> bool:
 
 
 def _with_records(epochs: Sequence[EpochStart]) -> list[EpochStart]:
-    """Without those in which nothing was written: of two that begin at one offset the later one counts."""
-    return [*(one for one, after in pairwise(epochs) if after.start > one.start), *epochs[-1:]]
+    """Drop the epochs without records: of two that start at the same offset, keep the later one."""
+    return [*(entry for entry, after in pairwise(epochs) if after.start > entry.start), *epochs[-1:]]
 
 
 def without_contained(segments: Iterable[CatalogSegment]) -> list[CatalogSegment]:
-    """Ascending; of one history, so what lies wholly in another one adds nothing."""
+    """Sort the segments of one history by offset, and drop those that are contained in another."""
     kept: list[CatalogSegment] = []
-    for segment in sorted(segments, key=lambda one: (one.remote.base, -one.remote.next_base, one.remote.segment_id)):
+    for segment in sorted(segments, key=lambda row: (row.remote.base, -row.remote.next_base, row.remote.segment_id)):
         if not kept or segment.remote.next_base > kept[-1].remote.next_base:
             kept.append(segment)
     return kept
 
 
 def holes(segments: Iterable[CatalogSegment], start: int, stop: int) -> list[Span]:
-    """Offsets in [start, stop) that none of *segments* has."""
-    return uncovered(((one.remote.base, one.remote.next_base) for one in segments), start, stop)
+    """Return the offset ranges in [start, stop) that none of *segments* covers."""
+    return uncovered(((row.remote.base, row.remote.next_base) for row in segments), start, stop)

@@ -1,4 +1,4 @@
-"""Under which names the topics of an archive are served. Pure."""
+"""Assigns unique names to the topics in a bucket, where several topic ids may share one name. No I/O."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -9,23 +9,23 @@ from tierd.config.resolve import is_internal
 
 @dataclass(frozen=True, slots=True)
 class Claimant:
-    """A topic that wants the name it had."""
+    """A topic and its original name."""
 
     topic: str
     topic_id: Uuid
     newest_ms: int
-    """When it was made or last written to, whichever is later."""
+    """The later of its creation time and its last append time."""
 
 
 def names_of(topics: Iterable[Claimant]) -> dict[Uuid, str]:
-    """Of several topics that had one name the newest is served under it, the others as `<topic>.<id>`.
+    """Give each name to the newest topic that had it, and name the others `<topic>.<id>`.
 
-    So is one with the name of a broker's own topic: the offsets of this broker's groups are kept there.
+    Internal topics also get the suffix, because the broker that serves the bucket needs those names for itself.
     """
-    found: dict[Uuid, str] = {}
+    names: dict[Uuid, str] = {}
     taken: set[str] = set()
-    for one in sorted(topics, key=lambda one: (-one.newest_ms, one.topic_id)):
-        free = one.topic not in taken and not is_internal(one.topic)
-        found[one.topic_id] = one.topic if free else f"{one.topic}.{one.topic_id}"
-        taken.add(one.topic)
-    return found
+    for candidate in sorted(topics, key=lambda candidate: (-candidate.newest_ms, candidate.topic_id)):
+        is_free = candidate.topic not in taken and not is_internal(candidate.topic)
+        names[candidate.topic_id] = candidate.topic if is_free else f"{candidate.topic}.{candidate.topic_id}"
+        taken.add(candidate.topic)
+    return names

@@ -1,4 +1,4 @@
-"""What the objects of one partition of an archive come to: rows for readers, and what clients are shown. Blocking."""
+"""Derives a partition's catalog rows and client-visible offsets from the listing of its objects. Blocking."""
 
 import json
 import logging
@@ -32,96 +32,101 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Taken:
-    """One partition after a look at it."""
+    """The result of scanning one partition."""
 
     shown: ArchivedPartition
     newest_ms: int
-    """Append time of its newest segment; 0 without any."""
+    """The append time of the newest segment, or 0."""
     gone: tuple[Uuid, ...] = ()
-    """Segments that readers no longer see."""
+    """The segments that are no longer visible to readers."""
     rearranged: bool = False
-    """Readers see other segments than before, and not only new ones at the end."""
+    """Whether the visible segments changed other than by appending."""
     settled: tuple[tuple[int, int], ...] = ()
-    """Offsets [start, stop) that whoever writes next will leave as they are: below log start, or in whole segments that
-    the head names. Ascending."""
+    """Ascending offset ranges that no future writer will change: those below the log start offset, and those in
+    complete segments that the head lists."""
     head: Head | None = None
     for_now: bool = False
-    """Something could not be read: the next look tries again, although the same objects are listed."""
+    """Whether something could not be read, so that the next scan must retry even if the listing is unchanged."""
 
 
 @dataclass(frozen=True, slots=True)
 class History:
-    """What the newest segment tells of all before its end."""
+    """The leader epochs and transaction state at the end of the newest segment."""
 
     epochs: tuple[EpochStart, ...] = ()
     open_from: int | None = None
-    """Where the oldest transaction begins that had not ended there; None: all had."""
+    """The first offset of the oldest open transaction, or None."""
     for_now: bool = False
-    """That segment cannot be read yet: its key is missing, or it has to be thawed."""
+    """Whether the segment cannot be read yet, because its encryption key is missing or it is in Glacier."""
 
 
 @dataclass(frozen=True, slots=True)
 class PartitionLook:
-    """Takes in one partition. Any thread."""
+    """Scans one partition and updates the catalog. Usable from any thread."""
 
     bucket: Bucket
     catalog: Catalog
 
     def take(self, part: PartitionId, listed: Sequence[Found], head: Head | None, runs: Sequence[RunStart]) -> Taken:
-        """*listed*: every stem in its folder. *runs*: of the claims that name its topic. Raises RemoteUnavailable."""
+        """*listed* has all segments in the partition's folder; *runs* comes from the claims that name its topic.
+
+        Raises RemoteUnavailable.
+        """
         known = {row.remote.segment_id: row for row in self.catalog.segments(part)}
         rows = self._rows(listed, head, known)
-        counting, history = self._counting(part, rows, head, runs)
-        gone, rearranged = self._remember(part, rows, counting, known)
+        authoritative, history = self._select_authoritative(part, rows, head, runs)
+        removed, rearranged = self._update_catalog(part, rows, authoritative, known)
         broken = [found for found in listed if found.name.segment_id not in rows]
-        end = self._end(broken, counting, head)
-        shown = _shown(part, counting, history, head, end)
+        end = self._end(broken, authoritative, head)
+        view = _build_view(part, authoritative, history, head, end)
         if head is not None and head.node is not None:
-            shown = replace(shown, awaited=tuple(self._awaited(shown.remote.lost, counting, head)))
+            view = replace(view, awaited=tuple(self._awaited(view.remote.lost, authoritative, head)))
         return Taken(
-            shown,
-            max((row.remote.append_ms for row in counting), default=0),
-            gone,
+            view,
+            max((row.remote.append_ms for row in authoritative), default=0),
+            removed,
             rearranged,
-            () if head is None else _settled(counting, head),
+            () if head is None else _durable_ranges(authoritative, head),
             head,
             history.for_now or any(found.committed for found in broken),
         )
 
-    def _awaited(self, lost: Sequence[Span], counting: Sequence[CatalogSegment], head: Head) -> Iterator[Awaited]:
+    def _awaited(self, lost: Sequence[Span], authoritative: Sequence[CatalogSegment], head: Head) -> Iterator[Awaited]:
         accepted = [(gap.start, gap.stop) for gap in head.gaps]
-        for start, stop in (one for hole in lost for one in uncovered(accepted, *hole)):
+        for start, stop in (span for hole in lost for span in uncovered(accepted, *hole)):
             try:
                 open_from = _open_from(
-                    seed_of(self.bucket, [row.remote for row in counting if row.remote.base < start])
+                    seed_of(self.bucket, [row.remote for row in authoritative if row.remote.base < start])
                 )
             except (KeyMissing, ObjectArchived):
-                open_from = None  # nobody reads that segment either
+                open_from = None  # clients cannot read that segment either
             yield Awaited(start, stop, start if open_from is None else open_from)
 
     def _rows(
         self, listed: Sequence[Found], head: Head | None, known: dict[Uuid, CatalogSegment]
     ) -> dict[Uuid, CatalogSegment]:
-        """Segments that are whole, and ranges without records, which only a head tells."""
+        """Return rows for the complete segments, and for the empty ranges that only the head records."""
         named = {entry.segment_id: entry for entry in head.entries} if head else {}
         sizes = {info.key: info.size for found in listed for info in found.objects.values()}
         rows = {}
         for found in listed:
             segment_id = found.name.segment_id
             row = known.get(segment_id)
-            # Of one that an earlier head named and this one does not, its manifest says who copied it.
+            # If the head no longer lists a segment, read its manifest to learn which claim epoch uploaded it.
             left_out = head is not None and row is not None and row.owner_epoch is None and segment_id not in named
-            if row is None or left_out or fault(row, sizes) is not None or self._is_written_anew(row, found):
+            if row is None or left_out or fault(row, sizes) is not None or self._is_rewritten(row, found):
                 row = row_of(self.bucket.store, self.bucket.keys, found, named)
             if row is not None:
                 rows[segment_id] = row
         if head is not None:
-            rows |= {entry.segment_id: self._named(head, entry) for entry in named.values() if not entry.size_bytes}
+            rows |= {
+                entry.segment_id: self._row_from_head(head, entry) for entry in named.values() if not entry.size_bytes
+            }
         return rows
 
-    def _is_written_anew(self, row: CatalogSegment, found: Found) -> bool:
-        """Whether somebody has put its objects there once more, as a copy of the whole bucket does, or may have moved
-        it to another key."""
+    def _is_rewritten(self, row: CatalogSegment, found: Found) -> bool:
+        """Return whether the objects were rewritten, as by a bucket copy, or may have been moved to another encryption
+        key."""
         log_info, indexes = found.objects[ObjectKind.LOG], found.objects[ObjectKind.INDEXES]
         if row.remote.key_id is not None and row.remote.key_id not in self.bucket.ring.ids:
             return True
@@ -129,73 +134,77 @@ class PartitionLook:
             return False  # the reader compares the checksums before it accepts a new ETag
         return (row.remote.log_etag or "", row.remote.indexes_etag or "") != (log_info.etag, indexes.etag)
 
-    def _named(self, head: Head, entry: HeadEntry) -> CatalogSegment:
+    def _row_from_head(self, head: Head, entry: HeadEntry) -> CatalogSegment:
         name = SegmentName(head.topic, head.topic_id, head.partition, entry.base, entry.segment_id)
         return named_row(self.bucket.keys, name, entry)
 
-    def _counting(
+    def _select_authoritative(
         self, part: PartitionId, rows: dict[Uuid, CatalogSegment], head: Head | None, runs: Sequence[RunStart]
     ) -> tuple[list[CatalogSegment], History]:
-        """Ascending; and their history. What tierd wrote says itself what counts, else the epochs do."""
+        """Return the authoritative segments in order, and their history. Heads and claims decide if present, otherwise
+        leader epochs."""
         if head is None and not runs:
             last = newest(rows.values())
             history = History() if last is None else self._history(part, list(rows.values()), last)
             return without_contained(row for row in rows.values() if belongs(row, history.epochs)), history
         entries = head.entries if head else ()
-        # What the head names keeps its range, whole or not: nothing else stands for it.
-        missing = [self._named(head, one) for one in entries if head and one.segment_id not in rows]
+        # A segment in the head keeps its range even if its objects are missing: no other segment replaces it.
+        missing = [self._row_from_head(head, entry) for entry in entries if head and entry.segment_id not in rows]
         lineage = Lineage.of(head, runs, (row.remote.segment_id for row in missing))
         chosen = choose([*rows.values(), *missing], lineage).counting
-        counting = [row for row in chosen if row.remote.segment_id in rows]
-        last = newest(row for row in counting if row.remote.size_bytes)
-        return counting, History() if last is None else self._history(part, counting, last)
+        authoritative = [row for row in chosen if row.remote.segment_id in rows]
+        last = newest(row for row in authoritative if row.remote.size_bytes)
+        return authoritative, History() if last is None else self._history(part, authoritative, last)
 
     def _history(self, part: PartitionId, rows: Sequence[CatalogSegment], last: CatalogSegment) -> History:
-        """As *last* carries it, from log start to its end; kept, for it never changes."""
+        """Return the history recorded in *last*, from the log start to its end. It never changes, so the catalog caches
+        it."""
         key, segment_id = f"epochs/{part}", str(last.remote.segment_id)
-        kept = json.loads(self.catalog.get(key) or "{}")
-        if kept.get("segment") == segment_id and "open_from" in kept:
-            return History(tuple(EpochStart(epoch, start) for epoch, start in kept["epochs"]), kept["open_from"])
-        others = sorted((row.remote for row in rows if row is not last), key=lambda one: one.base)
+        cached = json.loads(self.catalog.get(key) or "{}")
+        if cached.get("segment") == segment_id and "open_from" in cached:
+            return History(tuple(EpochStart(epoch, start) for epoch, start in cached["epochs"]), cached["open_from"])
+        others = sorted((row.remote for row in rows if row is not last), key=lambda segment: segment.base)
         try:
             seed = seed_of(self.bucket, [*others, last.remote])
         except (KeyMissing, ObjectArchived) as error:
-            log.warning("epochs of a partition are those of its manifests: %s", error)
+            log.warning(
+                "cannot read the partition's leader epoch checkpoint; using the epochs in its manifests: %s", error
+            )
             return History(told(rows), for_now=True)
         found = [(entry.epoch, entry.start_offset) for entry in parse_epochs(seed.leader_epochs)]
         open_from = _open_from(seed)
         self.catalog.put(key, json.dumps({"segment": segment_id, "epochs": found, "open_from": open_from}))
         return History(tuple(EpochStart(epoch, start) for epoch, start in found), open_from)
 
-    def _remember(
+    def _update_catalog(
         self,
         part: PartitionId,
         rows: dict[Uuid, CatalogSegment],
-        counting: Sequence[CatalogSegment],
+        authoritative: Sequence[CatalogSegment],
         known: dict[Uuid, CatalogSegment],
     ) -> tuple[tuple[Uuid, ...], bool]:
-        """Let the catalog show *counting* to readers, and keep the others of *rows* out of their sight."""
-        wanted = {row.remote.segment_id for row in counting}
-        seen = {key: row for key, row in known.items() if row.state is CopyState.COPY_FINISHED}
-        hidden = [row for key, row in known.items() if key not in seen and (key in wanted or key not in rows)]
-        leaving = [row for key, row in seen.items() if key not in wanted]
-        anew = [row for row in counting if _differs(row, seen.get(row.remote.segment_id))]
-        aside = [row for key, row in rows.items() if key not in wanted and key not in known]
-        if leaving or aside:
-            self.catalog.deleting(*leaving, *aside)
-        over = [*hidden, *(row for row in leaving if row.remote.segment_id not in rows)]
-        if over:
-            self.catalog.deleted(*over)
-        new = [row for row in counting if row.remote.segment_id not in seen]
-        if new or anew:
-            self.catalog.finished(*new, *anew)
-        end = max((row.remote.next_base for row in seen.values()), default=0)
-        early = any(row.remote.base < end for row in new)
-        return tuple(row.remote.segment_id for row in (*leaving, *anew)), bool(leaving) or early
+        """Update the catalog so that readers see *authoritative* and none of the other *rows*."""
+        wanted = {row.remote.segment_id for row in authoritative}
+        visible = {key: row for key, row in known.items() if row.state is CopyState.COPY_FINISHED}
+        hidden = [row for key, row in known.items() if key not in visible and (key in wanted or key not in rows)]
+        withdrawn = [row for key, row in visible.items() if key not in wanted]
+        rewritten = [row for row in authoritative if _differs(row, visible.get(row.remote.segment_id))]
+        superseded = [row for key, row in rows.items() if key not in wanted and key not in known]
+        if withdrawn or superseded:
+            self.catalog.deleting(*withdrawn, *superseded)
+        obsolete = [*hidden, *(row for row in withdrawn if row.remote.segment_id not in rows)]
+        if obsolete:
+            self.catalog.deleted(*obsolete)
+        new = [row for row in authoritative if row.remote.segment_id not in visible]
+        if new or rewritten:
+            self.catalog.finished(*new, *rewritten)
+        end = max((row.remote.next_base for row in visible.values()), default=0)
+        is_inserted = any(row.remote.base < end for row in new)
+        return tuple(row.remote.segment_id for row in (*withdrawn, *rewritten)), bool(withdrawn) or is_inserted
 
-    def _end(self, broken: Sequence[Found], counting: Sequence[CatalogSegment], head: Head | None) -> int:
-        """The copied end: behind the last segment that was ever committed, also when its data is gone."""
-        end = counting[-1].remote.next_base if counting else 0
+    def _end(self, broken: Sequence[Found], authoritative: Sequence[CatalogSegment], head: Head | None) -> int:
+        """Return the remote end offset: the end of the last segment ever committed, even if its data is missing."""
+        end = authoritative[-1].remote.next_base if authoritative else 0
         if head is not None:
             return max(end, head.copied_to or 0, head.log_start)
         for found in broken:
@@ -208,7 +217,7 @@ class PartitionLook:
         try:
             return parse_manifest(self.bucket.store.get(key), key).next_base
         except (NotFound, CorruptFile) as error:
-            log.warning("a manifest says nothing: %s", error)
+            log.warning("cannot read a manifest: %s", error)
             return 0
 
 
@@ -216,33 +225,33 @@ def _open_from(seed: Seed) -> int | None:
     return next((first for first, _ in open_transactions(parse_snapshot(seed.snapshot))), None)
 
 
-def _settled(counting: Sequence[CatalogSegment], head: Head) -> tuple[tuple[int, int], ...]:
+def _durable_ranges(authoritative: Sequence[CatalogSegment], head: Head) -> tuple[tuple[int, int], ...]:
     named = {entry.segment_id for entry in head.entries}
-    whole = [(row.remote.base, row.remote.next_base) for row in counting if row.remote.segment_id in named]
-    return tuple(runs([(0, head.released_to), *whole]))
+    complete = [(row.remote.base, row.remote.next_base) for row in authoritative if row.remote.segment_id in named]
+    return tuple(runs([(0, head.released_to), *complete]))
 
 
 def _differs(row: CatalogSegment, seen: CatalogSegment | None) -> bool:
     return seen is not None and (seen.remote, seen.manifest_bytes) != (row.remote, row.manifest_bytes)
 
 
-def _shown(
-    part: PartitionId, counting: Sequence[CatalogSegment], history: History, head: Head | None, end: int
+def _build_view(
+    part: PartitionId, authoritative: Sequence[CatalogSegment], history: History, head: Head | None, end: int
 ) -> ArchivedPartition:
     epochs = history.epochs
-    first = counting[0].remote.base if counting else end
+    first = authoritative[0].remote.base if authoritative else end
     log_start = first if head is None else head.log_start
-    here = [row.remote for row in counting if row.remote.next_base > log_start]
+    live = [row.remote for row in authoritative if row.remote.next_base > log_start]
     remote = RemotePartition(
         id=part,
-        start=here[0].base if here else None,
-        copied_to=end if counting or end else None,
+        start=live[0].base if live else None,
+        copied_to=end if authoritative or end else None,
         log_start=log_start,
-        size_bytes=sum(one.size_bytes for one in here),
+        size_bytes=sum(segment.size_bytes for segment in live),
         leader_epoch=epochs[-1].epoch if epochs else None,
-        lost=tuple(holes(counting, log_start, end)),
+        lost=tuple(holes(authoritative, log_start, end)),
     )
-    readable_to = max(here[-1].next_base, log_start) if here else log_start
+    readable_to = max(live[-1].next_base, log_start) if live else log_start
     return ArchivedPartition(
         remote=remote,
         log_start=log_start,

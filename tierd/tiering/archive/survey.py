@@ -1,6 +1,6 @@
-"""One look at a bucket that is only read: archive id, claims, topic files, heads and a LIST of every topic. Blocking.
+"""Scans a whole bucket without writing to it: archive id, claims, topic files, heads and segments. Blocking.
 
-What was read once and has not changed since is not asked for again.
+Objects that have not changed since the previous scan are not read again.
 """
 
 import logging
@@ -40,8 +40,6 @@ _THREADS = 8
 
 @dataclass(slots=True)
 class _Topic:
-    """What was found of one topic."""
-
     topic: str
     partitions: int = 0
     file: TopicFile | None = None
@@ -49,30 +47,30 @@ class _Topic:
 
 @dataclass(slots=True)
 class Changes:
-    """What looks have changed for readers, also one that failed in the middle."""
+    """The changes for readers that scans have made, including scans that failed partway."""
 
     gone: list[Uuid] = field(default_factory=list)
-    """Segments that they no longer see."""
+    """The segments that are no longer visible."""
     rearranged: set[PartitionId] = field(default_factory=set)
 
 
 @dataclass(slots=True)
 class Survey:
-    """Kept from one look to the next; one at a time."""
+    """The known contents of a bucket, kept between scans. Only one scan may run at a time."""
 
     bucket: Bucket
     catalog: Catalog
     deleted: tuple[TopicFile, ...] = ()
-    """Tombstones that the last look has shown."""
+    """The topic tombstones found by the last scan."""
     left_of_deleted: frozenset[PartitionId] = frozenset()
-    """Of their partitions those that still have objects."""
+    """The partitions of deleted topics that still have objects."""
     heads: Mapping[PartitionId, Head] = field(default_factory=dict)
-    """As the last look that came to its end has shown them."""
+    """The heads found by the last successful scan."""
     _claims: Documents[OwnerClaim] = field(init=False)
     _files: Documents[TopicFile] = field(init=False)
     _heads: Documents[Head] = field(init=False)
-    _taken: dict[PartitionId, tuple[int, Taken]] = field(default_factory=dict)
-    """With the hash of all that it was made of."""
+    _partitions: dict[PartitionId, tuple[int, Taken]] = field(default_factory=dict)
+    """The result for each partition, with a hash of its inputs."""
     _changes: Changes = field(default_factory=Changes)
 
     def __post_init__(self) -> None:
@@ -82,14 +80,15 @@ class Survey:
         self._heads = Documents(lambda key: load_head(store, self.bucket.keys, key, before=self._heads.last(key))[0])
 
     def changes(self) -> Changes:
-        """Since they were asked for the last time. Not while a look goes on."""
+        """Return and reset the accumulated changes. Do not call this during a scan."""
         found, self._changes = self._changes, Changes()
         return found
 
     def look(self, *, by_heads: bool = False) -> dict[Uuid, ArchivedTopic]:
-        """All topics. Raises WrongBucket, RemoteUnavailable, DiskFull; what was known before still holds then.
+        """Scan the bucket and return all topics.
 
-        *by_heads*: a partition whose head is as it was is not listed again, unless some have none.
+        With *by_heads*, partitions with an unchanged head are not listed again, provided that every partition has a
+        head. Raises WrongBucket, RemoteUnavailable, DiskFull; the previous results then remain valid.
         """
         self._check_archive()
         keys = self.bucket.keys
@@ -101,50 +100,56 @@ class Survey:
             for key, head in heads.items()
             if key == keys.head(head.topic, head.topic_id, head.partition) and head.partition < MAX_PARTITIONS
         }
-        same = self._unchanged(by_head) if by_heads else {}
-        by_part = self._segments([head for part, head in by_head.items() if part not in same] if same else None)
+        unchanged = self._unchanged(by_head) if by_heads else {}
+        by_part = self._segments(
+            [head for part, head in by_head.items() if part not in unchanged] if unchanged else None
+        )
         own = [file for key, file in files.items() if key == keys.topic_file(file.topic, file.topic_id)]
         self.deleted = tuple(file for file in own if file.deleted_ms is not None)
-        gone = {file.topic_id for file in self.deleted}
-        self.left_of_deleted = frozenset(part for part in by_part if part.topic_id in gone)
+        deleted_ids = {file.topic_id for file in self.deleted}
+        self.left_of_deleted = frozenset(part for part in by_part if part.topic_id in deleted_ids)
         topics = _topics(own, by_head.values(), by_part)
         if not topics and self.catalog.partitions():
-            raise RemoteUnavailable(f"{self.bucket.url} shows no topic any more: is what should be there mounted?")
-        parts = [(part, by_part.get(part, []), by_head.get(part)) for part in {*by_part, *by_head} - same.keys()]
-        alive = [one for one in parts if one[0].topic_id in topics]
-        taken = dict(self._all(lambda one: (one[0], self._take(*one, claims)), alive))
-        taken |= {part: one for part, one in same.items() if part.topic_id in topics}
+            raise RemoteUnavailable(
+                f"{self.bucket.url} no longer contains any topic; check that the storage is mounted"
+            )
+        parts = [(part, by_part.get(part, []), by_head.get(part)) for part in {*by_part, *by_head} - unchanged.keys()]
+        alive = [item for item in parts if item[0].topic_id in topics]
+        scanned = dict(self._map_in_threads(lambda item: (item[0], self._scan_partition(*item, claims)), alive))
+        scanned |= {part: item for part, item in unchanged.items() if part.topic_id in topics}
         self.heads = by_head
-        self._drop({row.part for row in self.catalog.partitions()} - set(taken))
-        return _named(topics, taken)
+        self._drop({row.part for row in self.catalog.partitions()} - set(scanned))
+        return _build_topics(topics, scanned)
 
     def settled(self, part: PartitionId) -> tuple[Head | None, tuple[Span, ...]]:
-        """Its head, and the offsets that are in the bucket for good by that one (`Taken.settled`). Any thread."""
-        taken = self._taken.get(part)
-        return (None, ()) if taken is None else (taken[1].head, taken[1].settled)
+        """Return the partition's head and its `PartitionInventory.durable_ranges`. Thread-safe."""
+        entry = self._partitions.get(part)
+        return (None, ()) if entry is None else (entry[1].head, entry[1].settled)
 
     def has_passed(self, part: PartitionId, start: int, stop: int) -> bool:
-        """Whether copies have gone on behind offsets [start, stop). Any thread."""
-        taken = self._taken.get(part)
-        return taken is not None and stop <= taken[1].shown.log_end
+        """Return whether the remote end offset is at or after the end of [start, stop). Thread-safe."""
+        entry = self._partitions.get(part)
+        return entry is not None and stop <= entry[1].shown.log_end
 
     @property
     def has_owner(self) -> bool:
-        """Whether a tierd has been there, if only to begin; as far as the last look has shown."""
+        """Whether a scan has found an archive id, which means that tierd has initialized the bucket."""
         return self.catalog.get(ARCHIVE) is not None
 
     @property
     def unreadable(self) -> tuple[str, ...]:
-        """Keys of claims, topic files and heads that did not parse at the last look."""
+        """The keys of the claims, topic files and heads that failed to parse in the last scan."""
         return (*self._claims.unreadable, *self._files.unreadable, *self._heads.unreadable)
 
     @property
     def trouble(self) -> str | None:
-        """What the last look could not read, in a sentence."""
+        """A description of what the last scan could not read, or None."""
         if missing := sorted(self.catalog.key_uses().keys() - self.bucket.ring.ids):
-            return f"remote.encryption.key.files lacks {', '.join(missing)}: segments under it are not read"
+            return (
+                f"cannot read segments encrypted with {', '.join(missing)}: add the keys to remote.encryption.key.files"
+            )
         if keys := self.unreadable:
-            return f"{len(keys)} objects do not parse, {keys[0]} first: records that were deleted may be served"
+            return f"cannot parse {len(keys)} metadata objects (first: {keys[0]}); deleted records may be served"
         return None
 
     def _check_archive(self) -> None:
@@ -158,53 +163,57 @@ class Survey:
         return [info for info in self.bucket.store.list(folder) if isinstance(keys.parse(info.key), kind)]
 
     def _unchanged(self, heads: Mapping[PartitionId, Head]) -> dict[PartitionId, Taken]:
-        if self._taken.keys() - heads.keys():
+        if self._partitions.keys() - heads.keys():
             return {}
         return {
-            part: taken
-            for part, (_, taken) in self._taken.items()
-            if heads[part] is self.heads.get(part) and not taken.for_now
+            part: inventory
+            for part, (_, inventory) in self._partitions.items()
+            if heads[part] is self.heads.get(part) and not inventory.for_now
         }
 
     def _segments(self, only: Iterable[Head] | None) -> dict[PartitionId, list[Found]]:
-        """Every stem of every topic, or *only* of these partitions, by partition and base."""
+        """List the segments of all topics, or *only* of the given partitions, grouped by partition and in offset
+        order."""
         store, keys = self.bucket.store, self.bucket.keys
         if only is None:
-            folders = [one for one in store.list_folders(keys.prefix) if keys.parse_topic_folder(one) is not None]
+            folders = [item for item in store.list_folders(keys.prefix) if keys.parse_topic_folder(item) is not None]
         else:
             folders = [keys.partition_folder(head.topic, head.topic_id, head.partition) for head in only]
         by_part: dict[PartitionId, list[Found]] = defaultdict(list)
-        for found in self._all(lambda folder: list_segments(store, keys, folder), folders):
-            for one in found:
-                if one.part.partition < MAX_PARTITIONS:  # each one below has to be served, too
-                    by_part[one.part].append(one)
+        for found in self._map_in_threads(lambda folder: list_segments(store, keys, folder), folders):
+            for item in found:
+                if item.part.partition < MAX_PARTITIONS:  # every lower partition number must be served too
+                    by_part[item.part].append(item)
         return by_part
 
-    def _take(self, part: PartitionId, listed: list[Found], head: Head | None, claims: Iterable[OwnerClaim]) -> Taken:
+    def _scan_partition(
+        self, part: PartitionId, listed: list[Found], head: Head | None, claims: Iterable[OwnerClaim]
+    ) -> Taken:
         firsts = [(claim.epoch, claim.first_append(part)) for claim in claims]
         runs = [RunStart(epoch, first) for epoch, first in firsts if first is not None]
         objects = [(info.key, info.size, info.etag) for found in listed for info in found.objects.values()]
-        made_of = hash((tuple(objects), tuple(runs), self._etag_of(head) or head))
-        before = self._taken.get(part)
-        if before is not None and before[0] == made_of and not before[1].for_now:
+        inputs_hash = hash((tuple(objects), tuple(runs), self._etag_of(head) or head))
+        before = self._partitions.get(part)
+        if before is not None and before[0] == inputs_hash and not before[1].for_now:
             return before[1]
-        taken = PartitionLook(self.bucket, self.catalog).take(part, listed, head, runs)
-        self._note(part, listed[0].name.topic if listed else head.topic if head else "", taken.shown)
-        self._taken[part] = made_of, taken
-        self._changes.gone += taken.gone
-        if taken.rearranged:
+        inventory = PartitionLook(self.bucket, self.catalog).take(part, listed, head, runs)
+        self._record_offsets(part, listed[0].name.topic if listed else head.topic if head else "", inventory.shown)
+        self._partitions[part] = inputs_hash, inventory
+        self._changes.gone += inventory.gone
+        if inventory.rearranged:
             self._changes.rearranged.add(part)
-        return taken
+        return inventory
 
-    def _note(self, part: PartitionId, topic: str, shown: ArchivedPartition) -> None:
-        """What no segment says of the partition, for the status of an archive that does not run."""
+    def _record_offsets(self, part: PartitionId, topic: str, view: ArchivedPartition) -> None:
+        """Record the log start and end offsets in the catalog, so that `tierd status` works without a running
+        daemon."""
         row = self.catalog.partition(part)
         if row is None:
             self.catalog.know(part, topic)
-        if shown.log_start > (row.log_start or 0 if row else 0):
-            self.catalog.set_log_start(part, shown.log_start)
-        if shown.log_end > (row.copied_to or 0 if row else 0):
-            self.catalog.set_copied_to(part, shown.log_end)
+        if view.log_start > (row.log_start or 0 if row else 0):
+            self.catalog.set_log_start(part, view.log_start)
+        if view.log_end > (row.copied_to or 0 if row else 0):
+            self.catalog.set_copied_to(part, view.log_end)
 
     def _etag_of(self, head: Head | None) -> str | None:
         if head is None:
@@ -212,18 +221,18 @@ class Survey:
         return self._heads.etag(self.bucket.keys.head(head.topic, head.topic_id, head.partition))
 
     def _drop(self, parts: Iterable[PartitionId]) -> None:
-        """Partitions that have left the bucket."""
+        """Remove partitions that are no longer in the bucket from the catalog."""
         for part in parts:
             rows = self.catalog.segments(part)
             if rows:
                 self.catalog.deleting(*rows)
                 self.catalog.deleted(*rows)
             self.catalog.drop_partition(part)
-            self._taken.pop(part, None)
+            self._partitions.pop(part, None)
             self._changes.gone += [row.remote.segment_id for row in rows]
             self._changes.rearranged.add(part)
 
-    def _all(self, work: Callable[[Item], Result], items: Iterable[Item]) -> list[Result]:
+    def _map_in_threads(self, work: Callable[[Item], Result], items: Iterable[Item]) -> list[Result]:
         with ThreadPoolExecutor(_THREADS, "survey") as pool:
             return list(pool.map(work, items))
 
@@ -231,48 +240,50 @@ class Survey:
 def _topics(
     files: Iterable[TopicFile], heads: Iterable[Head], parts: Mapping[PartitionId, list[Found]]
 ) -> dict[Uuid, _Topic]:
-    """Those that are not deleted; each has as many partitions as anything says: the highest number + 1."""
+    """Return the topics that are not deleted. The partition count is the highest that any source implies."""
     found: dict[Uuid, _Topic] = {}
     for head in heads:
-        one = found.setdefault(head.topic_id, _Topic(head.topic))
-        one.partitions = max(one.partitions, head.partition + 1)
-    for part, stems in parts.items():
-        one = found.setdefault(part.topic_id, _Topic(stems[0].name.topic))
-        one.partitions = max(one.partitions, part.partition + 1)
+        topic = found.setdefault(head.topic_id, _Topic(head.topic))
+        topic.partitions = max(topic.partitions, head.partition + 1)
+    for part, segments in parts.items():
+        topic = found.setdefault(part.topic_id, _Topic(segments[0].name.topic))
+        topic.partitions = max(topic.partitions, part.partition + 1)
     for file in files:
         if file.deleted_ms is not None:
             found.pop(file.topic_id, None)
             continue
-        one = found.setdefault(file.topic_id, _Topic(file.topic))
-        one.file, one.partitions = file, max(one.partitions, min(file.partitions, MAX_PARTITIONS))
+        topic = found.setdefault(file.topic_id, _Topic(file.topic))
+        topic.file, topic.partitions = file, max(topic.partitions, min(file.partitions, MAX_PARTITIONS))
     return found
 
 
-def _named(topics: Mapping[Uuid, _Topic], taken: Mapping[PartitionId, Taken]) -> dict[Uuid, ArchivedTopic]:
+def _build_topics(topics: Mapping[Uuid, _Topic], inventories: Mapping[PartitionId, Taken]) -> dict[Uuid, ArchivedTopic]:
     newest: dict[Uuid, int] = defaultdict(int)
-    for part, one in taken.items():
-        newest[part.topic_id] = max(newest[part.topic_id], one.newest_ms)
-    created = {topic_id: one.file.created_ms for topic_id, one in topics.items() if one.file is not None}
-    claimants = [
-        Claimant(one.topic, topic_id, max(newest[topic_id], created.get(topic_id, 0)))
-        for topic_id, one in topics.items()
+    for part, item in inventories.items():
+        newest[part.topic_id] = max(newest[part.topic_id], item.newest_ms)
+    created = {topic_id: item.file.created_ms for topic_id, item in topics.items() if item.file is not None}
+    candidates = [
+        Claimant(item.topic, topic_id, max(newest[topic_id], created.get(topic_id, 0)))
+        for topic_id, item in topics.items()
     ]
-    called = names_of(claimants)
+    names = names_of(candidates)
     return {
         topic_id: ArchivedTopic(
-            name=called[topic_id],
+            name=names[topic_id],
             topic_id=topic_id,
             created_ms=created.get(topic_id, newest[topic_id]),
-            config={} if one.file is None else dict(one.file.config),
-            partitions=tuple(_part(PartitionId(topic_id, number), taken) for number in range(one.partitions)),
+            config={} if item.file is None else dict(item.file.config),
+            partitions=tuple(
+                _partition_view(PartitionId(topic_id, number), inventories) for number in range(item.partitions)
+            ),
         )
-        for topic_id, one in topics.items()
+        for topic_id, item in topics.items()
     }
 
 
-def _part(part: PartitionId, taken: Mapping[PartitionId, Taken]) -> ArchivedPartition:
-    """A partition of which nothing was ever copied is empty."""
-    if part in taken:
-        return taken[part].shown
-    nothing = RemotePartition(id=part, start=None, copied_to=None, log_start=None, size_bytes=0, leader_epoch=None)
-    return ArchivedPartition(remote=nothing, log_start=0, readable_to=0, log_end=0, epochs=())
+def _partition_view(part: PartitionId, inventories: Mapping[PartitionId, Taken]) -> ArchivedPartition:
+    """Return the partition's view, which is empty if nothing was ever uploaded."""
+    if part in inventories:
+        return inventories[part].shown
+    empty = RemotePartition(id=part, start=None, copied_to=None, log_start=None, size_bytes=0, leader_epoch=None)
+    return ArchivedPartition(remote=empty, log_start=0, readable_to=0, log_end=0, epochs=())

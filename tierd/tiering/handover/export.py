@@ -1,4 +1,4 @@
-"""What a bucket comes to in Kafka's topic of remote log metadata: counted first, then made out of the manifests."""
+"""Plans an export to Kafka's `__remote_log_metadata` topic, and builds its records from the manifests."""
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
@@ -27,21 +27,21 @@ from tierd.tiering.lifecycle import CopyState
 from tierd.tiering.segments import RemoteSegment
 
 _BATCH_RECORDS = 1000
-"""A record has up to 350 bytes with the longest topic name: less than half of what a broker takes in a batch."""
+"""A record has at most 350 bytes, so a batch stays below half of a broker's default size limit."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExportedPartition:
-    """Log start is the first offset that counts; segments wholly below it are there until their delete is due."""
+    """A partition to export. Segments entirely below the log start offset remain until their deletion is due."""
 
     part: PartitionId
     topic: str
     log_start: int
     log_end: int
     segments: tuple[RemoteSegment, ...]
-    """Ascending; without ranges that have no objects."""
+    """In offset order, excluding empty ranges, which have no objects."""
     lost: tuple[tuple[int, int], ...]
-    """Offsets [start, stop) that nothing in the bucket has."""
+    """The offset ranges [start, stop) that are missing from the bucket."""
 
     def is_released(self, segment: RemoteSegment) -> bool:
         return segment.next_base <= self.log_start
@@ -52,8 +52,8 @@ class ExportedPartition:
 
     @property
     def size_bytes(self) -> int:
-        """Of its segments, as they lie on a disk."""
-        return sum(one.size_bytes for one in self.segments)
+        """The total size of the segments' `.log` files before compression."""
+        return sum(segment.size_bytes for segment in self.segments)
 
     @property
     def records(self) -> int:
@@ -66,29 +66,31 @@ class DeletedPartition:
     topic: str
     deleted_ms: int
     has_objects: bool
-    """Some are still in the bucket. Kafka deletes nothing of a topic that it does not have."""
+    """Whether objects remain in the bucket. Kafka does not delete the objects of a topic that it does not know."""
 
     @property
     def states(self) -> Sequence[PartitionState]:
-        passed = [PartitionState.DELETE_MARKED, PartitionState.DELETE_STARTED]
-        return passed if self.has_objects else [*passed, PartitionState.DELETE_FINISHED]
+        started = [PartitionState.DELETE_MARKED, PartitionState.DELETE_STARTED]
+        return started if self.has_objects else [*started, PartitionState.DELETE_FINISHED]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Export:
-    """What is to be written."""
+    """The partitions and topic deletions to export."""
 
     partitions: tuple[ExportedPartition, ...]
     deleted: tuple[DeletedPartition, ...]
 
     @property
     def segments(self) -> int:
-        """So many manifests are read."""
-        return sum(len(one.segments) for one in self.partitions)
+        """The number of segments, which is also the number of manifests to read."""
+        return sum(len(partition.segments) for partition in self.partitions)
 
     @property
     def records(self) -> int:
-        return sum(one.records for one in self.partitions) + sum(len(one.states) for one in self.deleted)
+        return sum(partition.records for partition in self.partitions) + sum(
+            len(partition.states) for partition in self.deleted
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,46 +101,52 @@ class Unreadable:
     reason: str
 
 
-def plan_export(survey: Survey, wanted: Sequence[str]) -> Export:
-    """Of the topics with the names *wanted*, or of all and those that were deleted; never of those that Kafka does not
-    tier, as the topic itself that the export is for.
+def plan_export(inventory: Survey, wanted: Sequence[str]) -> Export:
+    """Plan the export of the *wanted* topics, or of all topics and topic deletions if *wanted* is empty.
 
-    Raises Usage when a topic is not there, StartRefused when none is, WrongBucket, RemoteUnavailable, DiskFull.
+    Topics that Kafka never tiers, such as `__remote_log_metadata` itself, are excluded. Raises UsageError for an
+    unknown topic, StartRefused for an empty bucket, WrongBucket, RemoteUnavailable, DiskFull.
     """
-    found = {topic.name: topic for topic in survey.look().values()}
-    if not found and not survey.deleted:
-        raise StartRefused(f"{survey.bucket.url} holds no segments: check --remote")
+    found = {topic.name: topic for topic in inventory.look().values()}
+    if not found and not inventory.deleted:
+        raise StartRefused(f"{inventory.bucket.url} contains no segments; check --remote")
     found = {name: topic for name, topic in found.items() if name not in LOCAL_ONLY_TOPICS}
     for name in wanted:
         if name not in found:
-            raise Usage(f"{survey.bucket.url} has no topic {name!r} that Kafka tiers")
+            raise Usage(
+                f"{inventory.bucket.url} has no topic {name!r}, or it is an internal topic that Kafka does not tier"
+            )
     partitions = [
         ExportedPartition(
             part=PartitionId(topic.topic_id, number),
             topic=topic.name,
-            log_start=shown.log_start,
-            log_end=shown.log_end,
-            segments=_segments(survey, PartitionId(topic.topic_id, number)),
-            lost=shown.remote.lost,
+            log_start=view.log_start,
+            log_end=view.log_end,
+            segments=_segments(inventory, PartitionId(topic.topic_id, number)),
+            lost=view.remote.lost,
         )
         for topic in (found[name] for name in sorted(set(wanted) or found))
-        for number, shown in enumerate(topic.partitions)
+        for number, view in enumerate(topic.partitions)
     ]
-    deleted = () if wanted else tuple(_deleted(survey))
+    deleted = () if wanted else tuple(_deleted(inventory))
     return Export(partitions=tuple(partitions), deleted=deleted)
 
 
-def _segments(survey: Survey, part: PartitionId) -> tuple[RemoteSegment, ...]:
-    rows = survey.catalog.segments(part, CopyState.COPY_FINISHED)
-    return tuple(sorted((row.remote for row in rows if row.remote.size_bytes), key=lambda one: one.base))
+def _segments(inventory: Survey, part: PartitionId) -> tuple[RemoteSegment, ...]:
+    rows = inventory.catalog.segments(part, CopyState.COPY_FINISHED)
+    return tuple(sorted((row.remote for row in rows if row.remote.size_bytes), key=lambda segment: segment.base))
 
 
-def _deleted(survey: Survey) -> Iterator[DeletedPartition]:
-    for file in sorted((one for one in survey.deleted if one.topic not in LOCAL_ONLY_TOPICS), key=_order):
+def _deleted(inventory: Survey) -> Iterator[DeletedPartition]:
+    for file in sorted(
+        (tombstone for tombstone in inventory.deleted if tombstone.topic not in LOCAL_ONLY_TOPICS), key=_order
+    ):
         for number in range(file.partitions):
             part = PartitionId(file.topic_id, number)
-            left = part in survey.left_of_deleted
-            yield DeletedPartition(part=part, topic=file.topic, deleted_ms=file.deleted_ms or 0, has_objects=left)
+            has_objects = part in inventory.left_of_deleted
+            yield DeletedPartition(
+                part=part, topic=file.topic, deleted_ms=file.deleted_ms or 0, has_objects=has_objects
+            )
 
 
 def _order(file: TopicFile) -> tuple[str, str]:
@@ -147,7 +155,7 @@ def _order(file: TopicFile) -> tuple[str, str]:
 
 @dataclass(frozen=True, slots=True)
 class Made:
-    """Values of records by partition of Kafka's topic, in the order in which Kafka has to read them."""
+    """The record values for each partition of `__remote_log_metadata`, in the order in which Kafka must read them."""
 
     values: dict[int, list[bytes]]
     unreadable: tuple[Unreadable, ...]
@@ -163,29 +171,32 @@ def make_values(
     threads: int,
     progress: Callable[[int], None],
 ) -> Made:
-    """Read every manifest. *node_id*: who says that topics were deleted. *progress* hears how many have been read.
+    """Read every manifest and encode the records. Raises RemoteUnavailable.
 
-    Raises RemoteUnavailable.
+    *node_id* is recorded as the broker that deleted topics. *progress* receives the number of manifests read.
     """
     values: dict[int, list[bytes]] = defaultdict(list)
     unreadable: list[Unreadable] = []
     done = 0
     with ThreadPoolExecutor(threads, "manifests") as pool:
-        for one in export.partitions:
-            out = values[metadata_partition(one.part, partitions)]
-            manifests = pool.map(lambda row: _read(bucket, row), one.segments)
-            for segment, manifest in zip(one.segments, manifests, strict=True):
+        for partition in export.partitions:
+            out = values[metadata_partition(partition.part, partitions)]
+            manifests = pool.map(lambda row: _read(bucket, row), partition.segments)
+            for segment, manifest in zip(partition.segments, manifests, strict=True):
                 if isinstance(manifest, Unreadable):
                     unreadable.append(manifest)
                 else:
                     out += segment_copied(manifest)
-                    if one.is_released(segment):
+                    if partition.is_released(segment):
                         out.append(segment_update(manifest, SegmentState.DELETE_STARTED, now_ms))
                 done += 1
                 progress(done)
-    for gone in export.deleted:
-        out = values[metadata_partition(gone.part, partitions)]
-        out += (partition_deleted(gone.topic, gone.part, state, node_id, gone.deleted_ms) for state in gone.states)
+    for deleted in export.deleted:
+        out = values[metadata_partition(deleted.part, partitions)]
+        out += (
+            partition_deleted(deleted.topic, deleted.part, state, node_id, deleted.deleted_ms)
+            for state in deleted.states
+        )
     return Made(values, tuple(unreadable))
 
 
@@ -201,9 +212,9 @@ def _read(bucket: Bucket, segment: RemoteSegment) -> Manifest | Unreadable:
 
 
 def batches(values: Sequence[bytes], now_ms: int) -> list[bytes]:
-    """The log of one partition. Its records have the present time: they are as new to Kafka as any."""
-    found = []
+    """Encode the batches of one partition. The records get the current time, because they are new to Kafka."""
+    encoded = []
     for start in range(0, len(values), _BATCH_RECORDS):
-        some = values[start : start + _BATCH_RECORDS]
-        found.append(encode_batch([Record(start + i, now_ms, None, value) for i, value in enumerate(some)]))
-    return found
+        chunk = values[start : start + _BATCH_RECORDS]
+        encoded.append(encode_batch([Record(start + i, now_ms, None, value) for i, value in enumerate(chunk)]))
+    return encoded

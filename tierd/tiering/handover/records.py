@@ -1,7 +1,7 @@
-"""Records of Kafka's `__remote_log_metadata`: their values, and which partition of the topic has them. Pure.
+"""Encodes the records of Kafka's `__remote_log_metadata` topic and computes their partition. No I/O.
 
-A value is framed by three varints, frame version 1, the kind of the record (Kafka's api key) and its version 0; then
-come its fields, in Kafka's flexible encoding. Records have no key.
+A value starts with three varints: frame version 1, the record type (Kafka's API key) and record version 0. The fields
+follow in Kafka's flexible encoding. Records have no key.
 """
 
 import struct
@@ -13,7 +13,7 @@ from tierd.wire.primitives import I32, compact_string, uvarint
 
 TOPIC = "__remote_log_metadata"
 PARTITIONS = 50
-"""Kafka's default for that topic."""
+"""Kafka's default partition count for the topic."""
 
 _FRAME = 1
 _SEGMENT = 0
@@ -22,11 +22,11 @@ _PARTITION_DELETE = 2
 _VERSION = 0
 _NO_TAGS = b"\0"
 _NO_TRANSACTIONS = b"\1\0\1\1"
-"""One tagged field, 0 (`TxnIndexEmpty`), of one byte, true; left out where it is false."""
+"""Tagged field 0 (`TxnIndexEmpty`) with the one-byte value true. It is omitted when false."""
 _NO_CUSTOM_METADATA = b"\0"
-"""With it the plugin finds an object under the key that its `key.prefix` and the segment's id give."""
+"""Without custom metadata, the plugin derives object keys from its `key.prefix` and the segment id."""
 _OFFSETS = struct.Struct(">qqiqq")
-_WHO_WHEN = struct.Struct(">iq")
+_BROKER_AND_TIME = struct.Struct(">iq")
 _EPOCH = struct.Struct(">iq")
 _I64_PAIR = struct.Struct(">qq")
 
@@ -52,12 +52,12 @@ class PartitionState(IntEnum):
 
 
 def segment_copied(manifest: Manifest) -> tuple[bytes, bytes]:
-    """The two records of a committed segment; Kafka takes the second one only after the first."""
+    """Encode the COPY_STARTED and COPY_FINISHED records of a committed segment. Kafka requires both, in this order."""
     return _segment_started(manifest), segment_update(manifest, SegmentState.COPY_FINISHED, manifest.written_ms)
 
 
 def _segment_started(manifest: Manifest) -> bytes:
-    epochs = [_EPOCH.pack(one.epoch, one.start) + _NO_TAGS for one in manifest.epochs]
+    epochs = [_EPOCH.pack(entry.epoch, entry.start) + _NO_TAGS for entry in manifest.epochs]
     fields = [
         _segment_id(manifest),
         _OFFSETS.pack(
@@ -78,15 +78,15 @@ def _segment_started(manifest: Manifest) -> bytes:
 
 
 def segment_update(manifest: Manifest, state: SegmentState, at_ms: int) -> bytes:
-    """What became of a segment that Kafka knows."""
-    who = _WHO_WHEN.pack(manifest.node_id, at_ms)
-    return _framed(_SEGMENT_UPDATE, _segment_id(manifest), who, _NO_CUSTOM_METADATA, bytes([state]), _NO_TAGS)
+    """Encode a state change of a segment that Kafka already knows."""
+    origin = _BROKER_AND_TIME.pack(manifest.node_id, at_ms)
+    return _framed(_SEGMENT_UPDATE, _segment_id(manifest), origin, _NO_CUSTOM_METADATA, bytes([state]), _NO_TAGS)
 
 
 def partition_deleted(topic: str, part: PartitionId, state: PartitionState, node_id: int, at_ms: int) -> bytes:
-    """How far the delete of a partition is, with its topic."""
-    who = _WHO_WHEN.pack(node_id, at_ms)
-    return _framed(_PARTITION_DELETE, _partition(topic, part), who, bytes([state]), _NO_TAGS)
+    """Encode a state change in the deletion of a partition whose topic was deleted."""
+    origin = _BROKER_AND_TIME.pack(node_id, at_ms)
+    return _framed(_PARTITION_DELETE, _partition(topic, part), origin, bytes([state]), _NO_TAGS)
 
 
 def _segment_id(manifest: Manifest) -> bytes:
@@ -103,23 +103,23 @@ def _framed(kind: int, *fields: bytes) -> bytes:
 
 
 def metadata_partition(part: PartitionId, partitions: int) -> int:
-    """Which of the topic's *partitions* has the records of *part*: Kafka's RemoteLogMetadataTopicPartitioner.
+    """Return the metadata partition for *part*, as Kafka's RemoteLogMetadataTopicPartitioner does.
 
-    Java's hash of the id's lower and upper half and the number, hashed once more as producers hash keys.
+    It applies the producer's murmur2 hash to Java's hash of the topic id's low half, its high half and the partition.
     """
     value = 1
-    for one in (*reversed(_halves(part.topic_id)), part.partition):
-        value = (31 * value + one) & _U32
+    for component in (*reversed(_halves(part.topic_id)), part.partition):
+        value = (31 * value + component) & _U32
     return (_murmur2_of(value) & 0x7FFFFFFF) % partitions
 
 
 def _halves(topic_id: Uuid) -> list[int]:
-    """Java's hash of each half."""
+    """Return Java's `Long.hashCode` of each half of the id."""
     return [(half ^ (half >> 32)) & _U32 for half in _I64_PAIR.unpack(topic_id.raw)]
 
 
 def _murmur2_of(value: int) -> int:
-    """Kafka's murmur2 of four bytes, *value* big-endian."""
+    """Return Kafka's murmur2 hash of *value* as four big-endian bytes."""
     k = int.from_bytes(value.to_bytes(4, "big"), "little") * _M & _U32
     k = (k ^ (k >> 24)) * _M & _U32
     h = ((_SEED ^ 4) * _M & _U32) ^ k

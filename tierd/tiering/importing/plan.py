@@ -16,7 +16,7 @@ from tierd.tiering.rows import CatalogSegment
 
 @dataclass(frozen=True, slots=True)
 class ArchivedLog:
-    """What the bucket has of a partition."""
+    """The segments of a partition that are already in the bucket."""
 
     log_start: int = 0
     segments: Sequence[CatalogSegment] = ()
@@ -96,8 +96,10 @@ def _importable(
         dropped, segments[at:] = segments[at:], []
         return next((segment for segment in dropped if not covers(spans, segment.base, segment.next_base)), None)
 
-    if partition.safe_end is not None and (left := stop_before(partition.safe_end)):
-        plan.deferred.append(f"from offset {left.base} on its writer has not flushed and replicated it yet")
+    if partition.safe_end is not None and (excluded := stop_before(partition.safe_end)):
+        plan.deferred.append(
+            f"offsets from {excluded.base} on are not yet flushed and replicated, according to Kafka's checkpoints"
+        )
     if not segments:
         return segments
     # If a transaction is open where records are lost, its outcome is unknown, so none of its records may be archived.
@@ -105,9 +107,9 @@ def _importable(
     for offset in (*(start for start in lost_at if start < segments[-1].next_base), segments[-1].next_base):
         if transactions := workspace.open_transactions(offset):
             first, producer = transactions[0]
-            if left := stop_before(first):
+            if excluded := stop_before(first):
                 reason = f"a transaction of producer {producer} is open at offset {first}"
-                plan.deferred.append(f"offsets from {left.base} on are not imported: {reason}")
+                plan.deferred.append(f"offsets from {excluded.base} on are not imported: {reason}")
                 plan.blocked_by_transaction = True
             break
     return segments

@@ -80,7 +80,7 @@ async def run_import(
 ) -> ImportReport:
     """Import *sources*, then close the bucket and the catalog.
 
-    Raises StartRefused if the bucket has another owner or another history of a partition.
+    Raises StartRefused if the bucket has another owner, or holds a different history of a partition.
     """
     tierer = Tierer(options, clock, bucket, catalog, Untouched(), disk=disk, ownership=_ImportOwnership)
     importer = _Importer(tierer, disk, ImportReport(warnings=list(sources.warnings)))

@@ -33,7 +33,7 @@ _LISTINGS = 3
 
 @dataclass(frozen=True, slots=True)
 class Notice:
-    """Something that the user must know about a partition."""
+    """A message about a partition for the import report."""
 
     name: TopicPartition
     reason: str
@@ -86,7 +86,9 @@ def find_sources(
         directories = {name: path for name, path in listing.partitions.items() if wanted(name.topic)}
         for partition in _describe(log_dir, directories, defaults, include_active):
             if (other := found.setdefault(partition.name, partition)) is not partition:
-                raise Usage(f"{other.name} is in {other.directory.parent} and in {log_dir}: import one at a time")
+                raise Usage(
+                    f"{other.name} is in both {other.directory.parent} and {log_dir}; import one directory at a time"
+                )
         ignored += (notice for notice in _without_directory(log_dir, listing) if wanted(notice.name.topic))
     if not found:
         raise Usage(f"{', '.join(map(str, log_dirs))}: there is no partition to import")
@@ -102,7 +104,7 @@ def _without_directory(log_dir: Path, listing: LogDirectoryListing) -> Iterator[
     marked = {TopicPartition(mark.topic, mark.partition) for mark in listing.marked.values()}
     for name, end in _optional_checkpoint(log_dir / names.RECOVERY_POINT_CHECKPOINT).items():
         if end and name not in marked:
-            yield Notice(name, f"{log_dir} has no directory for it, although its checkpoint lists it")
+            yield Notice(name, f"the partition is listed in the checkpoint of {log_dir}, but its directory is missing")
     for path, mark in listing.marked.items():
         if mark.mark is not names.DirectoryMark.DELETE:
             name = TopicPartition(mark.topic, mark.partition)

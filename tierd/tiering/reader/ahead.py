@@ -1,7 +1,7 @@
-"""What to fetch before it is asked for. Pure.
+"""Read-ahead planning. No I/O.
 
-A reader is sequential once it goes on where its last answer ended; then what `pace` says is in flight or waiting for
-it at any time, across the ends of segments. Readers are recognised by partition and offset alone.
+A reader is sequential once it continues at the offset where its last response ended. From then on, a window of data
+ahead of it is kept cached or in flight, across segment boundaries. Readers are identified only by partition and offset.
 """
 
 from collections import OrderedDict
@@ -14,34 +14,34 @@ from tierd.tiering.reader.pace import Habit
 from tierd.tiering.segments import RemoteSegment
 
 ACTIVE_MS = 10_000
-"""A sequential reader that was silent for longer has no claim on read-ahead any more."""
+"""A sequential reader that is idle for longer loses its share of the read-ahead budget."""
 
 MOST_AHEAD = 16
-"""Segments that a plan looks at: of tiny ones a window has thousands, and a plan is made at the end of each."""
+"""Limits planning work: a window can span thousands of tiny segments, and a plan is made at the end of each one."""
 
 
 @dataclass(slots=True)
 class Stream:
-    """Somebody who may go on reading."""
+    """The position and history of one reader."""
 
     segment: RemoteSegment
     position: int
-    """File position in that segment at which the next answer begins."""
+    """The byte position in the segment at which the next response starts."""
     used_ms: int
-    """When it was last answered."""
+    """The time of the last response."""
     habit: Habit = field(default_factory=Habit)
     sequential: bool = False
     planned: tuple[int, int, int] | None = None
-    """Base of the segment and position in it when a plan was last made, and how far on the next one is due."""
+    """The segment base offset and byte position of the last plan, and the distance in bytes to the next plan."""
 
     def due(self) -> bool:
-        """Whether it moved on far enough since the last plan for another one to be worth its while."""
+        """Return whether the reader has advanced far enough to need a new plan."""
         base, position, step_bytes = self.planned or (None, 0, 0)
         return base != self.segment.base or self.position - position >= step_bytes
 
 
 class Streams:
-    """The readers known, by where each will go on; the longest silent ones are forgotten first."""
+    """An LRU table of readers, keyed by partition and next offset."""
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
@@ -51,7 +51,7 @@ class Streams:
         return self._streams.get((part, offset))
 
     def moved(self, part: PartitionId, offset: int, next_offset: int, stream: Stream) -> None:
-        """The reader that was at *offset* will go on at *next_offset*."""
+        """Record that the reader at *offset* will continue at *next_offset*."""
         self._streams.pop((part, offset), None)
         self._streams.pop((part, next_offset), None)
         self._streams[part, next_offset] = stream
@@ -59,16 +59,15 @@ class Streams:
             self._streams.popitem(last=False)
 
     def ended(self, part: PartitionId, offset: int) -> None:
-        """The reader that was at *offset* does not go on."""
         self._streams.pop((part, offset), None)
 
     def forget(self, segment_id: Uuid) -> None:
-        """No reader goes on in that segment."""
+        """Remove the readers that are positioned in the segment."""
         for key in [key for key, stream in self._streams.items() if stream.segment.segment_id == segment_id]:
             del self._streams[key]
 
     def active(self, now_ms: int) -> int:
-        """How many sequential readers there are."""
+        """Return the number of sequential readers that are not idle."""
         count = 0
         for stream in reversed(self._streams.values()):
             if now_ms - stream.used_ms > ACTIVE_MS:
@@ -78,17 +77,18 @@ class Streams:
 
 
 def window_bytes(full_bytes: int, cache_bytes: int, active: int) -> int:
-    """How far one of *active* readers may read ahead: all together at most half the cache, or they evict each other."""
+    """Return one reader's window. All *active* readers share half of the cache, so that they do not evict each other's
+    data."""
     return min(full_bytes, cache_bytes // (2 * max(1, active)))
 
 
 @dataclass(frozen=True, slots=True)
 class SegmentState:
-    """A segment as the plan sees it."""
+    """The planner's inputs for one segment."""
 
     segment: RemoteSegment
     known: Boundaries | None
-    """None while its offset index is not in memory."""
+    """None while the offset index is not in memory."""
     taken: ExtentMap
 
 
@@ -100,15 +100,15 @@ class Fetch:
 
 @dataclass(frozen=True, slots=True)
 class LoadIndex:
-    """The plan goes on when the offset index of *segment* is there."""
+    """A planning step: load the offset index of *segment*, then plan again."""
 
     segment: RemoteSegment
 
 
 def plan(chain: Iterable[SegmentState], position: int, window: int, range_bytes: int) -> list[Fetch | LoadIndex]:
-    """What is missing of the *window* bytes from *position* in the first segment of *chain* on.
+    """Return the steps that load the missing parts of *window* bytes, from *position* in the first segment of *chain*.
 
-    Nothing is planned beyond a place that only a download under way can tell (an open end, an index not there).
+    The plan stops at a position that is unknown until a download finishes: an open-ended extent or a missing index.
     """
     steps: list[Fetch | LoadIndex] = []
     for state in chain:
@@ -127,7 +127,7 @@ def plan(chain: Iterable[SegmentState], position: int, window: int, range_bytes:
 
 
 def _step(state: SegmentState, position: int, range_bytes: int) -> tuple[int | None, Fetch | LoadIndex | None]:
-    """Where the bytes at *position* are known to end (None: not yet), and what is to be done for them."""
+    """Return the end of the extent at *position* (None if not yet known), and the step that loads it, if any."""
     start = state.taken.containing(position)
     if start is not None:
         return state.taken.settled_stop(start), None

@@ -1,8 +1,8 @@
-"""The reader's files on disk under one budget: least recently used go first, files that are out never.
+"""The on-disk read cache: one size limit, LRU eviction, and no eviction of files that are in use.
 
-Nothing here must survive: a file appears under its name only when it is whole, its content is checked again before it
-is used after a restart, and what is lost is fetched again. So files are written without fsync and without the Disk
-seam, which is for what has to last. A full disk is DiskFull.
+The cache need not survive a crash. A file gets its final name only when it is complete, it is validated again before
+its first use after a restart, and lost files are downloaded again. Files are therefore written without fsync and
+without the Disk interface, which is for durable writes. A full disk raises DiskFull.
 """
 
 import asyncio
@@ -23,24 +23,24 @@ from tierd.base.errors import DiskFull
 log = logging.getLogger(__name__)
 
 _TMP = ".tmp"
-_NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT})
+_DISK_FULL_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT})
 
 
 @dataclass(slots=True, eq=False)
 class CacheFile:
-    """A whole file in the cache. `fd` is open while it is pinned."""
+    """A complete file in the cache. `fd` is open while the file has references."""
 
     name: str
     size_bytes: int
     on_gone: Callable[[], None]
-    """Called when it leaves the cache, in the loop's thread; pins that are out stay good."""
+    """Called on the event loop when the file leaves the cache. Existing references stay valid."""
     fd: int = -1
     pins: int = 0
     gone: bool = False
 
 
 class DiskCache:
-    """Event loop only, except `write`. Bytes of pinned files count until they are released, also after a drop."""
+    """Event loop only, except for `write`. A file in use counts against the limit until released, even if dropped."""
 
     def __init__(self, directory: Path, budget_bytes: int, max_open: int, unlinker: Executor) -> None:
         self.directory = directory
@@ -52,11 +52,11 @@ class DiskCache:
         self._idle: OrderedDict[CacheFile, None] = OrderedDict()
         self._open = 0
         self._numbers = itertools.count()
-        self._released: list[asyncio.Future[None]] = []
+        self._waiters: list[asyncio.Future[None]] = []
         self.used_bytes = 0
 
     def found(self) -> Iterator[tuple[str, int]]:
-        """Names and sizes of the files that an earlier run left, oldest first; half-written ones are swept."""
+        """Yield the names and sizes of the files from an earlier run, oldest first, and delete temporary files."""
         self.directory.mkdir(parents=True, exist_ok=True)
         entries = [(entry.stat(), entry) for entry in os.scandir(self.directory) if entry.is_file()]
         for stat, entry in sorted(entries, key=lambda pair: pair[0].st_mtime_ns):
@@ -69,20 +69,23 @@ class DiskCache:
         return self.directory / name
 
     def write(self, name: str | Callable[[], str], pieces: Iterator[Buffer]) -> None:
-        """Make file *name* (asked for once all pieces are there) hold *pieces*, or leave nothing. Any thread.
+        """Atomically write *pieces* to the file *name*. A callable *name* is evaluated after the last piece.
+        Thread-safe.
 
-        Raises DiskFull and what *pieces* raises.
+        Raises DiskFull and whatever *pieces* raises.
         """
         tmp = self._tmp()
-        fd = self._new(tmp)
+        fd = self._create(tmp)
         try:
             for piece in pieces:
                 _write_all(fd, memoryview(piece).cast("B"))
             os.rename(tmp, self.path(name if isinstance(name, str) else name()))
         except OSError as error:
             os.unlink(tmp)
-            if error.errno in _NO_ROOM:
-                raise DiskFull(f"{self.directory}: no room for the read cache; set remote.cache.bytes lower") from error
+            if error.errno in _DISK_FULL_ERRNOS:
+                raise DiskFull(
+                    f"cannot write to the read cache {self.directory}: the disk is full; reduce remote.cache.bytes"
+                ) from error
             raise
         except BaseException:
             os.unlink(tmp)
@@ -90,28 +93,28 @@ class DiskCache:
         finally:
             os.close(fd)
 
-    def _new(self, tmp: Path) -> int:
+    def _create(self, tmp: Path) -> int:
         flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
         try:
             return os.open(tmp, flags, 0o600)
-        except FileNotFoundError:  # somebody has removed the whole folder
+        except FileNotFoundError:  # the cache directory was deleted externally
             self.directory.mkdir(parents=True, exist_ok=True)
             return os.open(tmp, flags, 0o600)
 
     def add(self, name: str, size_bytes: int, on_gone: Callable[[], None]) -> CacheFile:
-        """Take in a file that is written; the oldest idle ones make room for it."""
+        """Register a written file, evicting the least recently used idle files to make space for it."""
         file = CacheFile(name, size_bytes, on_gone)
         self._files[name] = file
         self._idle[file] = None
         self.used_bytes += size_bytes
-        self._make_room(0, spare=file)
+        self._evict_for(0, spare=file)
         return file
 
     def get(self, name: str) -> CacheFile | None:
         return self._files.get(name)
 
     def pin(self, file: CacheFile) -> int:
-        """Keep *file* until `unpin`, as often as it is pinned. Its descriptor; OSError when it cannot be opened."""
+        """Add a reference to *file* and return its descriptor. Raises OSError if it cannot be opened."""
         if file.pins == 0:
             file.fd = os.open(f"{self._folder}/{file.name}", os.O_RDONLY | os.O_CLOEXEC)
             self._open += 1
@@ -120,7 +123,7 @@ class DiskCache:
         return file.fd
 
     def pin_if_there(self, file: CacheFile) -> int | None:
-        """As `pin`. None when somebody has removed the file: it has left the cache then."""
+        """Like `acquire`, but drop the file and return None if it was deleted externally."""
         try:
             return self.pin(file)
         except FileNotFoundError:
@@ -138,11 +141,11 @@ class DiskCache:
             self.used_bytes -= file.size_bytes
         else:
             self._idle[file] = None
-            self._make_room(0)
+            self._evict_for(0)
         self._wake()
 
     def drop(self, file: CacheFile) -> None:
-        """Unlink *file* now; whoever has it pinned goes on reading it."""
+        """Unlink *file* now. Holders of a reference can continue to read it."""
         if file.gone:
             return
         file.gone = True
@@ -154,15 +157,15 @@ class DiskCache:
         file.on_gone()
 
     async def reserve(self, size_bytes: int, *, wait: bool) -> bool:
-        """Set *size_bytes* aside for a file to come. Give them back with `unreserve` just before `add`.
+        """Reserve *size_bytes* for a download. Call `unreserve` just before `add`.
 
-        When what is pinned leaves no room: wait for a release, or say False at once. A file that is larger than the
-        whole budget gets its room when nothing else has any.
+        If files in use leave too little space, wait for a release, or return False if *wait* is false. A file larger
+        than the whole cache is admitted when the cache is empty.
         """
-        while not self._make_room(size_bytes) and self.used_bytes:
+        while not self._evict_for(size_bytes) and self.used_bytes:
             if not wait:
                 return False
-            await self._release()
+            await self._wait_for_release()
         self.used_bytes += size_bytes
         return True
 
@@ -171,15 +174,15 @@ class DiskCache:
         self._wake()
 
     async def descriptors(self) -> None:
-        """Wait until another descriptor may be out."""
+        """Wait until the number of open descriptors is below the limit."""
         while self._open >= self._max_open:
-            await self._release()
+            await self._wait_for_release()
 
     def room_for_descriptors(self) -> int:
         return self._max_open - self._open
 
     def _discard(self, path: Path) -> None:
-        """Free the name at once (it may be written again soon) and the bytes in a thread: that takes its time."""
+        """Rename the file now, because its name may be reused soon, and unlink it in a thread, because that is slow."""
         trash = self._tmp()
         try:
             os.rename(path, trash)
@@ -188,10 +191,10 @@ class DiskCache:
         self._unlinker.submit(_unlink, trash)
 
     def _tmp(self) -> Path:
-        """A name that nobody else uses, in any thread."""
+        """Return a unique temporary path. Thread-safe."""
         return self.path(f"{next(self._numbers)}{_TMP}")
 
-    def _make_room(self, size_bytes: int, spare: CacheFile | None = None) -> bool:
+    def _evict_for(self, size_bytes: int, spare: CacheFile | None = None) -> bool:
         while self.used_bytes + size_bytes > self._budget_bytes:
             oldest = next(iter(self._idle), None)
             if oldest is None or oldest is spare:
@@ -199,16 +202,16 @@ class DiskCache:
             self.drop(oldest)
         return True
 
-    async def _release(self) -> None:
-        woken = asyncio.get_running_loop().create_future()
-        self._released.append(woken)
-        await woken
+    async def _wait_for_release(self) -> None:
+        waiter = asyncio.get_running_loop().create_future()
+        self._waiters.append(waiter)
+        await waiter
 
     def _wake(self) -> None:
-        released, self._released = self._released, []
-        for woken in released:
-            if not woken.done():
-                woken.set_result(None)
+        waiters, self._waiters = self._waiters, []
+        for waiter in waiters:
+            if not waiter.done():
+                waiter.set_result(None)
 
 
 def _write_all(fd: int, data: memoryview) -> None:
@@ -220,4 +223,4 @@ def _unlink(path: Path) -> None:
     try:
         path.unlink(missing_ok=True)
     except OSError as error:
-        log.warning("cache file stays", extra={"path": str(path), "error": str(error)})
+        log.warning("cannot delete a read cache file", extra={"path": str(path), "error": str(error)})

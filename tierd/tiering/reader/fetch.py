@@ -1,4 +1,4 @@
-"""Bring bytes of the bucket into cache files, checked. Runs in threads; knows no loop and no bookkeeping."""
+"""Downloads byte ranges from the bucket, validates them and writes them to cache files. Runs in worker threads."""
 
 import logging
 from array import array
@@ -35,19 +35,20 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 _PIECES_BYTES = 2 * PIECE_BYTES
-"""The piece in hand, and the next one as it comes."""
-_BAD_OBJECTS = 1000
-"""So many are counted, then all begin anew."""
+"""The piece being processed plus the piece being received."""
+_MAX_TRACKED_OBJECTS = 1000
+"""The error counters are reset when this many objects are tracked."""
 
 
 class SegmentGone(CorruptFile):
-    """The object is not there any more, or another is in its place: deleted meanwhile, or lost."""
+    """The object is missing or has been replaced. The segment was either deleted concurrently or lost."""
 
 
 def memory_bytes(segment: RemoteSegment, extent: Extent) -> int:
-    """What fetching *extent* takes: of a transformed segment also the chunks that hold it, and one that is restored.
+    """Return the memory needed to download *extent*.
 
-    A plain one whose end is known goes to the disk piece by piece.
+    A compressed or encrypted segment also needs the enclosing chunks and one decoded chunk. A plain extent with a known
+    end is streamed to disk.
     """
     length = extent.range.length
     if segment.stored_bytes is not None:
@@ -57,14 +58,14 @@ def memory_bytes(segment: RemoteSegment, extent: Extent) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Fetched:
-    """A file in the cache's directory."""
+    """An extent that has been written to the cache directory."""
 
     name: ExtentName
     table: BatchTable
 
 
 class Fetcher:
-    """GETs of ranges; a bad one is fetched once more, since it may have been damaged on the way."""
+    """Performs range GETs. A corrupt range is downloaded a second time, in case it was damaged in transit."""
 
     def __init__(
         self,
@@ -75,90 +76,98 @@ class Fetcher:
         clock: Clock,
         etags: EtagRecorder | None = None,
     ) -> None:
-        """*piece_bytes* is the most that one GET asks for, except to reach the end of an extent."""
+        """*piece_bytes* limits the size of a GET, except where more is needed to reach the end of an extent."""
         self._store = store
         self._reads = ConditionalReads(store, etags)
         self._cache = cache
         self._piece_bytes = piece_bytes
-        self._bodies = Bodies(self._manifest, ring)
-        self._bad = Doubling(_BAD_OBJECTS)
-        self._frozen = Frozen(clock)
+        self._chunk_indexes = Bodies(self._manifest, ring)
+        self._error_counts = Doubling(_MAX_TRACKED_OBJECTS)
+        self._glacier_backoff = Frozen(clock)
 
     def extent(self, segment: RemoteSegment, extent: Extent) -> Fetched:
-        """Fetch *extent*, check it, write it. Raises CorruptFile, SegmentGone, Archived,
-        RemoteUnavailable, DiskFull."""
-        return self._twice(lambda: self._extent(segment, extent))
+        """Download, validate and cache *extent*.
+
+        Raises CorruptFile, SegmentGone, ObjectArchived, RemoteUnavailable, DiskFull.
+        """
+        return self._retry_if_corrupt(lambda: self._extent(segment, extent))
 
     def indexes(
         self, segment: RemoteSegment, parts: Sequence[ByteRange], parse: Callable[[list[bytes]], T], *, checked: bool
     ) -> tuple[list[bytes], T]:
-        """*parts* (ascending) of its `.indexes`, and what *parse* makes of them. *checked*: see `_checked`."""
+        """Download the ascending *parts* of the `.indexes` object, and return them with the result of *parse*.
+
+        If *checked* is true, their integrity is verified by `_get_verified`.
+        """
         span = ByteRange(parts[0].start, parts[-1].stop)
 
-        def once() -> tuple[list[bytes], T]:
-            raw = self._checked(segment, span) if checked else self._get(segment, ObjectKind.INDEXES, span)
+        def attempt() -> tuple[list[bytes], T]:
+            raw = self._get_verified(segment, span) if checked else self._get(segment, ObjectKind.INDEXES, span)
             stored = [(raw[part.start - span.start : part.stop - span.start], part.start) for part in parts]
             if segment.key_id is not None:
-                transform = self._bodies.of(segment).transform
-                stored = [(transform.restore_index(one, segment.indexes_key, at), at) for one, at in stored]
-            found = [one for one, _ in stored]
-            return found, parse(found)
+                transform = self._chunk_indexes.of(segment).transform
+                stored = [(transform.restore_index(data, segment.indexes_key, at), at) for data, at in stored]
+            decoded = [data for data, _ in stored]
+            return decoded, parse(decoded)
 
-        return self._twice(once)
+        return self._retry_if_corrupt(attempt)
 
-    def _checked(self, segment: RemoteSegment, span: ByteRange) -> bytes:
-        """Neither a range nor a transaction index has a checksum, and one wrong bit there shows aborted records as
-        committed: the whole object is held against its CRC-32C; where nobody has kept one, two reads must agree."""
+    def _get_verified(self, segment: RemoteSegment, span: ByteRange) -> bytes:
+        """Download *span* of the `.indexes` object and verify its integrity.
+
+        Neither a range GET nor a transaction index has a checksum, and one flipped bit could expose aborted records as
+        committed. The whole object is therefore compared with its CRC-32C. If none was recorded, two reads must agree.
+        """
         key, aborts = segment.indexes_key, segment.layout.transaction
         get = partial(self._get, segment, ObjectKind.INDEXES)
         if segment.key_id is not None:
-            return get(span)  # each part is sealed
+            return get(span)  # each encrypted part is authenticated
         if segment.indexes_crc is not None:
             whole = get(ByteRange(0, segment.indexes_bytes))
             if crc32c(whole) != segment.indexes_crc:
-                raise CorruptFile(key, 0, "its CRC-32C is not the one that was stored")
+                raise CorruptFile(key, 0, "the object's CRC-32C does not match the one recorded at upload")
             return whole[span.start : span.stop]
         raw = get(span)
         if aborts is not None and aborts.start < span.stop and get(span) != raw:
-            raise CorruptFile(key, span.start, "two reads give other bytes")
+            raise CorruptFile(key, span.start, "two reads of the same range returned different data")
         return raw
 
-    def _twice(self, once: Callable[[], T]) -> T:
+    def _retry_if_corrupt(self, attempt: Callable[[], T]) -> T:
         try:
-            return once()
+            return attempt()
         except SegmentGone:
             raise
         except KeyMissing as error:
-            if self._bad.failed(str(error)) is not None:  # who reads is told that the bucket is away, no more
-                log.error("cannot be read: %s", error)
+            if self._error_counts.failed(str(error)) is not None:  # the client sees only that the bucket is unavailable
+                log.error("cannot read a remote segment: %s", error)
             raise
         except CorruptFile as error:
-            self._say(error)
-        return once()
+            self._log_corruption(error)
+        return attempt()
 
-    def _say(self, error: CorruptFile) -> None:
-        """Readers come again and again: of each object the 1st, 2nd, 4th, 8th, ... bad range."""
-        times = self._bad.failed(error.where)
+    def _log_corruption(self, error: CorruptFile) -> None:
+        """Log the 1st, 2nd, 4th, 8th, ... corrupt range of each object, because clients retry continuously."""
+        times = self._error_counts.failed(error.where)
         if times is not None:
-            facts = {"object": error.where, "byte": error.position, "times": times}
-            log.warning("bad range, fetched once more", extra=facts)
+            fields = {"object": error.where, "byte": error.position, "times": times}
+            log.warning("corrupt range; downloading it again", extra=fields)
 
     def _extent(self, segment: RemoteSegment, extent: Extent) -> Fetched:
         if segment.stored_bytes is None and not extent.open_end:
-            return self._as_it_comes(segment, extent.range)
+            return self._stream_extent(segment, extent.range)
         start, stop = extent.range.start, extent.range.stop
-        data = memoryview(self._log(segment, extent.range))
+        data = memoryview(self._read_log(segment, extent.range))
         table = walk(data, segment.log_key, start, floor=segment.base, ceiling=segment.next_base)
         if table is None and extent.open_end and len(data) >= HEADER_BYTES:
             return self._large_batch(segment, start, data)
         if table is None or not (extent.open_end or table.length == len(data)):
-            raise _no_end(segment, start, stop, table)
+            raise _boundary_error(segment, start, stop, table)
         name = _name(segment, start, table)
         self._cache.write(str(name), iter([data[: table.length]]))
         return Fetched(name, table)
 
-    def _as_it_comes(self, segment: RemoteSegment, part: ByteRange) -> Fetched:
-        """Pieces are checked and written while they are in the processor's cache; none is kept."""
+    def _stream_extent(self, segment: RemoteSegment, part: ByteRange) -> Fetched:
+        """Validate and write each piece while it is still in the CPU cache, without retaining it."""
 
         def use(pieces: Iterator[bytes]) -> Fetched:
             walker = Walker(segment.log_key, part.start, floor=segment.base, ceiling=segment.next_base)
@@ -166,7 +175,7 @@ class Fetcher:
             def fetched() -> Fetched:
                 table = walker.table()
                 if table is None or table.length != part.length:
-                    raise _no_end(segment, part.start, part.stop, table)
+                    raise _boundary_error(segment, part.start, part.stop, table)
                 return Fetched(_name(segment, part.start, table), table)
 
             self._cache.write(lambda: str(fetched().name), map(walker.passed, pieces))
@@ -175,14 +184,17 @@ class Fetcher:
         def request(etag: str | None) -> Fetched:
             return self._store.pieces(segment.log_key, part.start, part.stop, use, if_match=etag)
 
-        with self._there(segment.log_key, part.start):
+        with self._committed_object(segment.log_key, part.start):
             return self._reads.run(segment, ObjectKind.LOG, request)
 
     def _large_batch(self, segment: RemoteSegment, start: int, head: memoryview) -> Fetched:
-        """A batch that is larger than what was asked for, of which *head* came: the rest in pieces."""
+        """Download the remainder of a batch that is larger than the requested range, of which *head* has been
+        received."""
         header = parse_header(head, 0, segment.log_key)
         if start + header.size_bytes > segment.size_bytes or header.last_offset_delta < 0:
-            raise CorruptFile(segment.log_key, start, f"a batch of {header.size_bytes} bytes goes beyond the segment")
+            raise CorruptFile(
+                segment.log_key, start, f"a batch of {header.size_bytes} bytes extends past the end of the segment"
+            )
         check = BatchCheck(header)
 
         def pieces() -> Iterator[memoryview]:
@@ -190,7 +202,7 @@ class Fetcher:
             yield head
             stop = start + header.size_bytes
             for at in range(start + len(head), stop, self._piece_bytes):
-                data = self._log(segment, ByteRange(at, min(at + self._piece_bytes, stop)))
+                data = self._read_log(segment, ByteRange(at, min(at + self._piece_bytes, stop)))
                 check.feed(data)
                 yield memoryview(data)
 
@@ -207,45 +219,49 @@ class Fetcher:
         self._cache.write(lambda: str(fetched().name), pieces())
         return fetched()
 
-    def _log(self, segment: RemoteSegment, part: ByteRange) -> bytes | bytearray:
-        """Bytes *part* of the segment; of a transformed one only the chunks that hold them are fetched."""
+    def _read_log(self, segment: RemoteSegment, part: ByteRange) -> bytes | bytearray:
+        """Return the byte range *part* of the log. For a transformed segment, only the enclosing chunks are
+        downloaded."""
         if segment.stored_bytes is None:
             return self._get(segment, ObjectKind.LOG, part)
-        body = self._bodies.of(segment)
+        body = self._chunk_indexes.of(segment)
         raw = self._get(segment, ObjectKind.LOG, body.stored_range(part))
         return body.restore(raw, part, segment.log_key)
 
     def _manifest(self, segment: RemoteSegment) -> bytes:
-        with self._there(segment.manifest_key, 0):
+        with self._committed_object(segment.manifest_key, 0):
             return self._store.get(segment.manifest_key)
 
     def _get(self, segment: RemoteSegment, kind: ObjectKind, part: ByteRange) -> bytes:
         key = segment.stem + kind
-        with self._there(key, part.start):
+        with self._committed_object(key, part.start):
             data = self._reads.run(
                 segment, kind, lambda etag: self._store.get(key, part.start, part.stop, if_match=etag)
             )
         if len(data) != part.length:
-            raise CorruptFile(key, part.start + len(data), f"the object ends here, expected {part.stop} bytes or more")
+            raise CorruptFile(
+                key, part.start + len(data), f"the object is truncated: expected at least {part.stop} bytes"
+            )
         return data
 
     @contextmanager
-    def _there(self, key: str, position: int) -> Iterator[None]:
-        """Around a GET of a committed segment's object."""
+    def _committed_object(self, key: str, position: int) -> Iterator[None]:
+        """Wrap a GET of a committed object: apply the Glacier backoff, and raise SegmentGone if it is missing or
+        replaced."""
         try:
-            with self._frozen.asking(key):
+            with self._glacier_backoff.asking(key):
                 yield
         except NotFound as error:
-            raise SegmentGone(key, position, "the object is not in the bucket any more") from error
+            raise SegmentGone(key, position, "the object is no longer in the bucket") from error
         except PreconditionFailed as error:
             raise SegmentGone(
-                key, position, f"another object is in its place: {str(error).removeprefix(f'{key}: ')}"
+                key, position, f"the object has been replaced: {str(error).removeprefix(f'{key}: ')}"
             ) from error
 
 
-def _no_end(segment: RemoteSegment, start: int, stop: int, table: BatchTable | None) -> CorruptFile:
+def _boundary_error(segment: RemoteSegment, start: int, stop: int, table: BatchTable | None) -> CorruptFile:
     at = start + (table.length if table is not None else 0)
-    return CorruptFile(segment.log_key, at, f"the batch here does not end by byte {stop}, where one begins")
+    return CorruptFile(segment.log_key, at, f"the batch does not end at the next batch boundary, byte {stop}")
 
 
 def _name(segment: RemoteSegment, start: int, table: BatchTable) -> ExtentName:

@@ -1,4 +1,4 @@
-"""The index files of remote segments: parts of `.indexes` in memory, behind them on disk, behind those in the bucket.
+"""A two-level cache, in memory and on disk, of the index files in the `.indexes` objects of remote segments.
 
 An `.indexes` object is fetched whole, with one GET, if it is small or if its CRC-32C is needed to check it. Otherwise
 only the required part is fetched. The cache file of a part is its CRC-32C (4 bytes, big-endian) and its bytes.
@@ -43,7 +43,7 @@ class Part(StrEnum):
 @dataclass(frozen=True, slots=True)
 class _Loaded:
     value: Any
-    """Boundaries, TimeEntries or a list of AbortedEntry, as the part demands."""
+    """BatchBoundaries, TimeEntries or a list of AbortedEntry, depending on the kind of index."""
     memory_bytes: int
 
 
@@ -60,7 +60,8 @@ class RemoteIndexes:
         whole_bytes: int,
         needless_bytes: int,
     ) -> None:
-        """A `.indexes` of up to *whole_bytes* is fetched whole; a `.log` of up to *needless_bytes* needs no offsets."""
+        """An `.indexes` object of up to *whole_bytes* is fetched whole. A `.log` of up to *needless_bytes* is read
+        without its offset index."""
         self._fetcher = fetcher
         self._cache = cache
         self._threads = threads
@@ -72,31 +73,31 @@ class RemoteIndexes:
         self._loading: dict[tuple[Uuid, Part], asyncio.Task[_Loaded]] = {}
 
     def boundaries_now(self, segment: RemoteSegment) -> Boundaries | None:
-        """What is in memory already."""
+        """Return the batch boundaries if no I/O is needed to get them."""
         if segment.size_bytes <= self._needless_bytes or not segment.layout.offset.length:
             return Boundaries(segment.base, (), (), segment.size_bytes)
         loaded = self._loaded.get((segment.segment_id, Part.OFFSET))
         return None if loaded is None else loaded.value
 
     def begin(self, segment: RemoteSegment) -> None:
-        """Bring the offset index; nobody waits for it yet."""
+        """Start loading the offset index in the background."""
         key = (segment.segment_id, Part.OFFSET)
         if key not in self._loading and self.boundaries_now(segment) is None:
-            self._bringing(segment, Part.OFFSET, segment.layout.offset)
+            self._start_load(segment, Part.OFFSET, segment.layout.offset)
 
     async def boundaries(self, segment: RemoteSegment) -> Boundaries:
-        """Where batches begin. An offset index that is no good names no place, which is slower and still right."""
+        """Return the batch boundaries. A corrupt offset index yields none, which is slower but still correct."""
         return self.boundaries_now(segment) or await self._load(segment, Part.OFFSET, segment.layout.offset)
 
     async def times(self, segment: RemoteSegment) -> TimeEntries:
-        """Empty when there is none or it is no good: then a search begins at the segment's start."""
+        """Return the time index. If it is missing or corrupt, the result is empty and searches scan from the start."""
         if not segment.layout.timestamp.length:
             return TimeEntries(segment.base)
         times: TimeEntries = await self._load(segment, Part.TIMESTAMP, segment.layout.timestamp)
         return times
 
     async def aborted(self, segment: RemoteSegment) -> list[AbortedEntry]:
-        """Raises CorruptFile when it is no good: what it should say cannot be guessed."""
+        """Return the transaction index. Raises CorruptFile if it is corrupt, because there is no safe fallback."""
         part = segment.layout.transaction
         if part is None or not part.length:
             return []
@@ -104,7 +105,7 @@ class RemoteIndexes:
         return entries
 
     async def torn(self, segment: RemoteSegment) -> list[AbortedEntry]:
-        """Of the last segment before lost offsets: see `torn_at`."""
+        """Return abort entries for the transactions that are open at the end of a segment that precedes a gap."""
         part = segment.layout.producer_snapshot
         entries: list[AbortedEntry] = await self._load(segment, Part.PRODUCERS, part) if part.length else []
         return entries
@@ -127,26 +128,26 @@ class RemoteIndexes:
         if loaded is not None:
             self._loaded.move_to_end(key)
             return loaded.value
-        task = self._loading.get(key) or self._bringing(segment, part, where)
+        task = self._loading.get(key) or self._start_load(segment, part, where)
         return (await asyncio.shield(task)).value
 
-    def _bringing(self, segment: RemoteSegment, part: Part, where: ByteRange) -> "asyncio.Task[_Loaded]":
+    def _start_load(self, segment: RemoteSegment, part: Part, where: ByteRange) -> "asyncio.Task[_Loaded]":
         key = (segment.segment_id, part)
-        task = self._loading[key] = asyncio.create_task(self._bring(segment, part, where))
-        task.add_done_callback(lambda done: self._brought(key, done))
+        task = self._loading[key] = asyncio.create_task(self._read_or_fetch(segment, part, where))
+        task.add_done_callback(lambda done: self._on_loaded(key, done))
         return task
 
-    def _brought(self, key: tuple[Uuid, Part], done: asyncio.Task[_Loaded]) -> None:
+    def _on_loaded(self, key: tuple[Uuid, Part], done: asyncio.Task[_Loaded]) -> None:
         del self._loading[key]
         if done.cancelled() or done.exception() is not None:
-            return  # whoever waits is told; a load ahead is tried again when it is needed
+            return  # waiters receive the error, and a failed prefetch is retried on demand
         loaded = done.result()
         self._loaded[key] = loaded
         self._loaded_bytes += loaded.memory_bytes
         while self._loaded_bytes > self._memory_bytes and len(self._loaded) > 1:
             self._loaded_bytes -= self._loaded.popitem(last=False)[1].memory_bytes
 
-    async def _bring(self, segment: RemoteSegment, part: Part, where: ByteRange) -> _Loaded:
+    async def _read_or_fetch(self, segment: RemoteSegment, part: Part, where: ByteRange) -> _Loaded:
         loop = asyncio.get_running_loop()
         parse = _parser(segment, part)
         file = self._cache.get(_name(segment.segment_id, part))
@@ -183,16 +184,16 @@ class RemoteIndexes:
     def _fetch(
         self, segment: RemoteSegment, part: Part, where: ByteRange, parse: Callable[[bytes], _Loaded]
     ) -> tuple[list[tuple[str, int]], _Loaded]:
-        vital = part is Part.TRANSACTION
+        is_essential = part is Part.TRANSACTION
         if segment.key_id is None and segment.indexes_crc is not None and part is not Part.PRODUCERS:
             return self._fetch_whole(segment, where, parse)  # a flipped bit in an entry would make lookups skip records
         if segment.indexes_bytes <= self._whole_bytes and part is not Part.PRODUCERS:
             try:
                 return self._fetch_whole(segment, where, parse)
-            except CorruptFile as error:  # a sparse index is only a hint, and may be sound itself
-                if vital or isinstance(error, SegmentGone):
+            except CorruptFile as error:  # a sparse index is only a hint, and this part may be intact
+                if is_essential or isinstance(error, SegmentGone):
                     raise
-        (raw,), loaded = self._fetcher.indexes(segment, [where], lambda raws: parse(raws[0]), checked=vital)
+        (raw,), loaded = self._fetcher.indexes(segment, [where], lambda raws: parse(raws[0]), checked=is_essential)
         return [self._write(segment, part, raw)], loaded
 
     def _fetch_whole(
@@ -221,7 +222,6 @@ def _parts(segment: RemoteSegment) -> list[tuple[Part, ByteRange | None]]:
 
 
 def is_index_name(name: str) -> bool:
-    """Whether a cache file of this name holds an index."""
     return name[name.rfind(".") + 1 :] in set(Part)
 
 
@@ -230,11 +230,11 @@ def _name(segment_id: Uuid, part: Part) -> str:
 
 
 def _nothing() -> None:
-    """An index file that leaves the cache has no other bookkeeping."""
+    """Index files need no cleanup when they leave the cache."""
 
 
 def _read(fd: int, size_bytes: int, parse: Callable[[bytes], _Loaded]) -> _Loaded | None:
-    """None when a crash left something else in the file."""
+    """Return None if the file fails its CRC check, as it may after a crash."""
     raw = os.pread(fd, size_bytes, 0)
     if len(raw) != size_bytes or crc32c(raw[_CRC_BYTES:]) != int.from_bytes(raw[:_CRC_BYTES], "big"):
         return None
@@ -251,7 +251,7 @@ def _parser(segment: RemoteSegment, part: Part) -> Callable[[bytes], _Loaded]:
         try:
             return _sparse(raw)
         except CorruptFile as error:
-            log.warning("remote index is no good, done without", extra={"object": where, "reason": error.reason})
+            log.warning("ignoring a corrupt remote index", extra={"object": where, "reason": error.reason})
             return _sparse(b"")
 
     def _sparse(raw: bytes) -> _Loaded:

@@ -1,4 +1,4 @@
-"""The limits of remote reads; `config` has the settings behind those that a user may choose."""
+"""Limits for remote reads. Those that users can change are derived from settings in `config`."""
 
 from dataclasses import dataclass
 
@@ -8,30 +8,31 @@ from tierd.config.topic import MIB
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReaderOptions:
     first_bytes: int = MIB // 4
-    """Of the first range of a reader that may never come back: small, so that the first byte comes early."""
+    """The size of a new reader's first range. It is small to keep first-byte latency low, and the reader may not
+    return."""
     stretch_bytes: int = 2 * MIB
-    """A range goes on so far to where a batch is known to end, or a small segment: else it takes another request."""
+    """A range may grow to this size to reach a known batch boundary or the end of a small segment, saving a request."""
     range_bytes: int = 16 * MIB
-    """Of the ranges of a fast sequential reader, give or take a third; others get less, down to a quarter."""
+    """The range size of a fast sequential reader, plus or minus a third. Slower readers get as little as a quarter."""
     read_ahead: int = 8
-    """How many such ranges are fetched before they are asked for, at most."""
+    """The maximum number of ranges that are prefetched for a reader."""
     cache_bytes: int = 4096 * MIB
-    """Disk for extents and indexes. Twice what all sequential readers read ahead, or they read ahead less."""
+    """Disk space for extents and indexes. Read-ahead uses at most half of it."""
     memory_bytes: int = 64 * MIB
-    """For ranges in flight, all readers together."""
+    """Memory for the downloads in flight, shared by all readers."""
     threads: int = 10
-    """Requests at once; one is kept for readers who wait."""
+    """Concurrent requests. One is reserved for reads that a client is waiting for."""
     index_bytes: int = 32 * MIB
-    """For offset, time and transaction indexes in memory."""
+    """Memory for offset, time and transaction indexes."""
     table_bytes: int = 16 * MIB
-    """For knowing where batches lie in cached extents: 20 bytes a batch."""
+    """Memory for the batch tables of cached extents, at about 20 bytes per batch."""
     whole_indexes_bytes: int = MIB // 4
-    """A `.indexes` up to this size is fetched with one request."""
+    """An `.indexes` object up to this size is fetched with one request."""
     open_files: int = 512
-    """Descriptors out at a time; further reads wait."""
+    """The maximum number of open cache files. Further reads wait."""
     spans: int = 16
-    """Files in one answer."""
+    """The maximum number of files in one response."""
     streams: int = 4096
-    """Readers remembered between two reads."""
+    """The maximum number of readers that are tracked between requests."""
     pass_gaps: bool = False
-    """Go on behind offsets that no segment has; else they are an error, for something must have them."""
+    """Whether reads skip offsets that no segment has. If false, such a gap is an error."""

@@ -1,71 +1,70 @@
-"""How far to read ahead of a reader, and in ranges of which size: what it has done so far decides. Pure.
+"""Sizes the read-ahead window and its ranges from a reader's history. No I/O.
 
-Whoever has read little in one go gets little, for it may stop; whoever takes its time gets what it reads in a few
-seconds; the others get much, in few and large requests. A reader's pace is measured while it does not wait for us: a
-slow bucket must not pass for a slow reader, who would then be read ahead of less.
+A reader that has read little gets a small window, because it may stop. A slow reader gets what it consumes in a few
+seconds. A fast reader gets a large window in a few large requests. Speed is measured only between a response and the
+next request, so that a slow bucket is not mistaken for a slow reader.
 """
 
 from dataclasses import dataclass
 
 GROWTH = 4
-"""Ahead of a reader lies at most so many times what it has read in one go: so much is for nothing when it stops."""
+"""The window is at most this multiple of what the reader has read sequentially, which bounds the waste if it stops."""
 AHEAD_MS = 4_000
-"""... and at most what it reads in this time: longer than a bucket usually takes for a range."""
+"""The window is also limited to what the reader consumes in this time, which exceeds the usual latency of a range."""
 RANGES_AHEAD = 3
-"""A window is asked for in at least so many ranges: one is used while others come."""
+"""A window has at least this many ranges, so that one can be read while the others download."""
 SMALLEST = 4
-"""The smallest range of a sequential reader is this part of the largest: the 4 of 16 MiB."""
+"""The largest range divided by this is the smallest range of a sequential reader: 4 MiB by default."""
 FADE_MS = 8_000
 FADE_BYTES = 64 * 1024 * 1024
-"""What lies further back than either counts for half."""
+"""The speed measurements are halved when they exceed either limit."""
 
 
 @dataclass(frozen=True, slots=True)
 class Habit:
-    """A reader so far."""
+    """How much a reader has read, and how fast."""
 
     run_bytes: int = 0
-    """Read in one go, each time on from where it was."""
+    """The total bytes read sequentially."""
     taken_bytes: int = 0
     thought_ms: int = 0
-    """How long it was away with them until it came again; both fade."""
+    """The time between responses and the following requests. It decays together with `recent_bytes`."""
 
     def came_again(self, thought_ms: int) -> "Habit":
-        """It asks for more, *thought_ms* after the last answer."""
-        taken_bytes, all_ms = self.taken_bytes, self.thought_ms + thought_ms
-        if taken_bytes > FADE_BYTES or all_ms > FADE_MS:
-            return Habit(self.run_bytes, taken_bytes // 2, all_ms // 2)
-        return Habit(self.run_bytes, taken_bytes, all_ms)
+        """Return the history after a request that arrived *think_time_ms* after the last response."""
+        taken_bytes, total_ms = self.taken_bytes, self.thought_ms + thought_ms
+        if taken_bytes > FADE_BYTES or total_ms > FADE_MS:
+            return Habit(self.run_bytes, taken_bytes // 2, total_ms // 2)
+        return Habit(self.run_bytes, taken_bytes, total_ms)
 
     def took(self, size_bytes: int) -> "Habit":
-        """It was answered with *size_bytes*."""
         return Habit(self.run_bytes + size_bytes, self.taken_bytes + size_bytes, self.thought_ms)
 
 
 @dataclass(frozen=True, slots=True)
 class Pace:
-    """What is done for a sequential reader."""
+    """The read-ahead parameters of a sequential reader."""
 
     window_bytes: int
-    """What is to be there, or under way, beyond where it is."""
+    """The bytes to keep cached or in flight ahead of the reader."""
     range_bytes: int
-    """Asked for at a time, give or take a third."""
+    """The target size of a request, plus or minus a third."""
 
     @property
     def step_bytes(self) -> int:
-        """When it has moved on so far, looking ahead again is worth its while."""
+        """The distance that the reader must advance before the next plan."""
         return min(self.window_bytes, self.range_bytes) // SMALLEST
 
 
 def pace(habit: Habit, share_bytes: int, largest_bytes: int) -> Pace:
-    """*share_bytes*: the most that may lie ahead of this reader; *largest_bytes*: the largest range."""
+    """Choose a window of at most *share_bytes* and a range size of at most *largest_bytes*."""
     useful_bytes = min(GROWTH * habit.run_bytes, habit.taken_bytes * AHEAD_MS // max(1, habit.thought_ms))
     fitting_bytes = min(useful_bytes, share_bytes) // RANGES_AHEAD
     range_bytes = min(max(fitting_bytes, smallest_range(largest_bytes)), largest_bytes)
-    # The last range of a window reaches beyond it.
+    # The last range of a window extends past its end.
     return Pace(min(useful_bytes, max(share_bytes - range_bytes, 0)), range_bytes)
 
 
 def smallest_range(largest_bytes: int) -> int:
-    """Of a reader that goes on; also what it waits for when nothing is there."""
+    """Return the smallest range of a sequential reader, which is also what it waits for on a cache miss."""
     return max(1, largest_bytes // SMALLEST)

@@ -1,4 +1,4 @@
-"""Reads of the bucket: whole batches as cache files, look-ups by time. See `tiering.segments.RemoteReads`."""
+"""Serves fetches and timestamp lookups from the bucket, as complete batches in cache files. Implements RemoteReads."""
 
 import asyncio
 import logging
@@ -34,8 +34,8 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class _Found:
-    """Where a read begins: a landed extent and a batch in it."""
+class _ReadStart:
+    """The cached extent and the batch at which a read starts."""
 
     segment: RemoteSegment
     slot: Slot
@@ -44,8 +44,8 @@ class _Found:
 
 
 @dataclass(slots=True)
-class _Gathered:
-    """Batches in pinned files, and where the next ones lie."""
+class _Response:
+    """The batches collected for a response, in acquired cache files, and the position after them."""
 
     segment: RemoteSegment
     position: int = 0
@@ -56,7 +56,7 @@ class _Gathered:
 
 
 class RemoteReader:
-    """The RemoteReads of a running tierer. Event loop only; requests and checks run in its own threads."""
+    """The tierer's RemoteReads. Event loop only; requests and validation run in its own thread pool."""
 
     def __init__(
         self,
@@ -68,11 +68,11 @@ class RemoteReader:
         ring: KeyRing = NO_KEYS,
         passes: Callable[[PartitionId, int, int], bool] = lambda *_: False,
     ) -> None:
-        """Keeps its files in *directory*, which is its own; what an earlier run left there is used again.
+        """Use *directory* exclusively as the cache, and reuse the files of an earlier run.
 
-        *passes* says of offsets [start, stop) that no segment has whether reads go on behind them.
+        *passes* returns whether reads may skip the offsets [start, stop) that no segment has.
         """
-        self._passes = passes
+        self._is_skippable_gap = passes
         self._options = options = options or ReaderOptions()
         self._source = source
         self._clock = clock
@@ -101,14 +101,14 @@ class RemoteReader:
         self._times = TimeLookups(source, self._pool, self._indexes, self._cache, self._threads, options.first_bytes)
         self._txn_segments = TxnSegments(source, passes)
         self._streams = Streams(options.streams)
-        self._indexes_ahead: dict[Uuid, asyncio.Task[None]] = {}
-        self._restore()
+        self._index_loads: dict[Uuid, asyncio.Task[None]] = {}
+        self._load_existing_files()
 
     async def read(self, part: PartitionId, offset: int, *, max_bytes: int, stop: int, committed: bool) -> LogSlice:
-        """See `broker.ports.RemoteTier.read`. Also raises DiskFull, for the cache's disk.
+        """See `RemoteTier.read`. Also raises DiskFull if the cache's disk is full.
 
-        `aborted` names what remote indexes know; transactions whose marker is local are the local log's to add.
-        What is in memory comes at once; nothing beyond the first extent is waited for.
+        `aborted` covers only the remote indexes; the local log adds the transactions whose marker is local. The call
+        waits for the first extent only, and includes further extents if they are already cached.
         """
         stream = self._streams.at(part, offset)
         if stream is not None:
@@ -118,62 +118,62 @@ class RemoteReader:
             found = await self._find(part, offset, stop, stream)
             if found is None:
                 return EMPTY_SLICE
-            gathered = self._gather(found, max_bytes, stop)
-            if gathered.spans:
+            response = self._gather(found, max_bytes, stop)
+            if response.spans:
                 break
             if found.slot.file is not None:
-                return EMPTY_SLICE  # else somebody has removed its file: from the bucket again
+                return EMPTY_SLICE  # otherwise the cache file was deleted externally: download it again
         try:
-            self._go_on(part, offset, stop, stream, gathered)
+            self._advance_stream(part, offset, stop, stream, response)
             aborted: tuple[AbortedTxn, ...] = ()
             if committed:
-                aborted = await self._aborted(found.segment, offset, gathered.next_offset)
+                aborted = await self._aborted(found.segment, offset, response.next_offset)
         except BaseException:
-            self._release(gathered.files)
+            self._release(response.files)
             raise
         return LogSlice(
-            tuple(gathered.spans),
-            gathered.length,
+            tuple(response.spans),
+            response.length,
             aborted,
-            gathered.next_offset,
-            lambda: self._release(gathered.files),
+            response.next_offset,
+            lambda: self._release(response.files),
         )
 
     async def by_time(self, part: PartitionId, timestamp_ms: int, *, start: int, stop: int) -> TimestampOffset | None:
-        """First record in [start, stop) with timestamp >= *timestamp_ms*."""
+        """Return the first record in [start, stop) with timestamp >= *timestamp_ms*."""
         return await self._times.first_at(part, timestamp_ms, start, stop)
 
     async def largest_timestamp(self, part: PartitionId, *, start: int, stop: int) -> TimestampOffset | None:
-        """Earliest record in [start, stop) with the largest timestamp there."""
+        """Return the earliest record with the largest timestamp in [start, stop)."""
         return await self._times.largest(part, start, stop)
 
     def forget(self, segment_id: Uuid) -> None:
-        """The segment's delete has begun: drop what is cached of it and not in use."""
+        """Drop the cached data of a segment that is being deleted. Files in use stay readable."""
         self._streams.forget(segment_id)
         self._times.forget(segment_id)
         self._pool.forget(segment_id)
         self._indexes.forget(segment_id)
 
     def rearranged(self, part: PartitionId) -> None:
-        """Other segments are there than before, and not only new ones at the end."""
+        """Invalidate cached metadata after the partition's segments changed other than by appending."""
         self._txn_segments.forget(part)
 
     async def close(self) -> None:
-        """Give up what is under way; what is in the cache stays for the next run. Close the store first."""
-        for task in self._indexes_ahead.values():
+        """Cancel downloads, and keep the cache for the next run. Close the store first."""
+        for task in self._index_loads.values():
             task.cancel()
-        await asyncio.gather(*self._indexes_ahead.values(), return_exceptions=True)
+        await asyncio.gather(*self._index_loads.values(), return_exceptions=True)
         await self._pool.close()
         await self._indexes.close()
         await asyncio.to_thread(self._threads.shutdown)
 
-    async def _find(self, part: PartitionId, offset: int, stop: int, stream: Stream | None) -> _Found | None:
-        """The first batch whose last offset is at or above *offset*, in a segment that begins below *stop*."""
+    async def _find(self, part: PartitionId, offset: int, stop: int, stream: Stream | None) -> _ReadStart | None:
+        """Find the first batch with last offset >= *offset* in a segment that starts before *stop*."""
         options = self._options
         want_bytes = options.first_bytes if stream is None else smallest_range(options.range_bytes)
         segment: RemoteSegment | None
         if stream is not None and stream.segment.base <= offset < stream.segment.next_base:
-            segment, begin = stream.segment, stream.position  # `forget` takes care of those that go
+            segment, begin = stream.segment, stream.position  # `forget` removes the streams of deleted segments
         else:
             segment, begin = self._segment_at(part, offset), 0
         while segment is not None and segment.base < stop:
@@ -185,62 +185,65 @@ class RemoteReader:
                     raise
             else:
                 if located is not None:
-                    return _Found(segment, *located)
+                    return _ReadStart(segment, *located)
                 offset = segment.next_base
             segment, begin = self._segment_at(part, offset), 0
         return None
 
     def _segment_at(self, part: PartitionId, offset: int) -> RemoteSegment | None:
-        """The segment with *offset*; None at the end. CorruptFile where a segment is missing in between, unless reads
-        are to go on behind that."""
+        """Return the segment with *offset*, or None past the end. At a gap, skip it if allowed, or raise
+        CorruptFile."""
         segment = self._source.covering(part, offset)
         if segment is None and (segment := self._source.next_after(part, offset)) is not None:
-            if self._options.pass_gaps or self._passes(part, offset, segment.base):
+            if self._options.pass_gaps or self._is_skippable_gap(part, offset, segment.base):
                 return segment
             raise CorruptFile(
-                segment.log_key, 0, f"no segment in the bucket has offsets [{offset}, {segment.base}) before this one"
+                segment.log_key,
+                0,
+                f"offsets [{offset}, {segment.base}) before this segment are missing from the bucket",
             )
         return segment
 
-    def _gather(self, found: _Found, max_bytes: int, stop: int) -> _Gathered:
-        """Batches from *found* on, as far as they are landed and fit. No await: nothing leaves the cache meanwhile."""
-        gathered = _Gathered(found.segment)
+    def _gather(self, found: _ReadStart, max_bytes: int, stop: int) -> _Response:
+        """Collect cached batches from *found* on, up to the limits. This never awaits, so nothing is evicted
+        meanwhile."""
+        response = _Response(found.segment)
         slot: Slot | None = found.slot
         table: BatchTable | None = found.table
         number = found.number
         while slot is not None and table is not None and slot.file is not None:
-            first = not gathered.spans
-            limit = min(stop, gathered.segment.next_base)
-            cut = table.cut(number, max_bytes - gathered.length, limit, whole_first=first)
+            first = not response.spans
+            limit = min(stop, response.segment.next_base)
+            cut = table.cut(number, max_bytes - response.length, limit, whole_first=first)
             if cut is None:
                 break
             file = slot.file
             if (fd := self._cache.pin_if_there(file)) is None:
                 break
-            gathered.spans.append(FileSpan(fd, cut.position, cut.length))
-            gathered.files.append(file)
-            gathered.length += cut.length
-            gathered.position = slot.start + cut.position + cut.length
-            gathered.next_offset = cut.next_offset
-            if gathered.position < slot.stop or len(gathered.spans) == self._options.spans:
+            response.spans.append(FileSpan(fd, cut.position, cut.length))
+            response.files.append(file)
+            response.length += cut.length
+            response.position = slot.start + cut.position + cut.length
+            response.next_offset = cut.next_offset
+            if response.position < slot.stop or len(response.spans) == self._options.spans:
                 break
-            slot, number = self._slot_after(gathered), 0
+            slot, number = self._slot_after(response), 0
             table = None if slot is None else self._pool.ready_now(slot)
-        return gathered
+        return response
 
-    def _slot_after(self, gathered: _Gathered) -> Slot | None:
-        """The slot that goes on where *gathered* ends, maybe in the next segment; *gathered* moves on to that one."""
+    def _slot_after(self, response: _Response) -> Slot | None:
+        """Return the slot that follows *response*, advancing *response* to the next segment if necessary."""
         if not self._cache.room_for_descriptors():
             return None
-        if gathered.position >= gathered.segment.size_bytes:
-            after = self._next_data(gathered.segment)
+        if response.position >= response.segment.size_bytes:
+            after = self._next_nonempty(response.segment)
             if after is None:
                 return None
-            gathered.segment, gathered.position = after, 0
-        return self._pool.slots(gathered.segment.segment_id).at(gathered.position)
+            response.segment, response.position = after, 0
+        return self._pool.slots(response.segment.segment_id).at(response.position)
 
-    def _next_data(self, segment: RemoteSegment) -> RemoteSegment | None:
-        """The next segment that has bytes; None at the end and before a missing one."""
+    def _next_nonempty(self, segment: RemoteSegment) -> RemoteSegment | None:
+        """Return the next non-empty segment, or None at the end of the log or at a gap."""
         while (after := self._source.next_after(segment.part, segment.next_base)) is not None:
             if after.base != segment.next_base:
                 return None
@@ -249,57 +252,62 @@ class RemoteReader:
             segment = after
         return None
 
-    def _go_on(self, part: PartitionId, offset: int, stop: int, stream: Stream | None, gathered: _Gathered) -> None:
-        """Remember where this reader will go on, and fetch ahead of it when it is sequential.
+    def _advance_stream(
+        self, part: PartitionId, offset: int, stop: int, stream: Stream | None, response: _Response
+    ) -> None:
+        """Record the reader's next position, and read ahead if it is sequential.
 
-        One that has come to *stop* goes on in the local log, and leaves its share of the cache to others.
+        A reader that has reached *stop* continues in the local log, so its share of the cache is released.
         """
-        if gathered.next_offset >= stop:
+        if response.next_offset >= stop:
             self._streams.ended(part, offset)
             return
         now_ms = self._clock.monotonic_ms()
         if stream is None:
-            stream = Stream(gathered.segment, gathered.position, used_ms=now_ms)
+            stream = Stream(response.segment, response.position, used_ms=now_ms)
         else:
-            stream.segment, stream.position = gathered.segment, gathered.position
+            stream.segment, stream.position = response.segment, response.position
             stream.sequential, stream.used_ms = True, now_ms
-        stream.habit = stream.habit.took(gathered.length)
-        self._streams.moved(part, offset, gathered.next_offset, stream)
+        stream.habit = stream.habit.took(response.length)
+        self._streams.moved(part, offset, response.next_offset, stream)
         if stream.sequential and stream.due():
             self._read_ahead(stream, stop)
 
-    def _pace(self, stream: Stream) -> Pace:
+    def _read_ahead_size(self, stream: Stream) -> Pace:
         options = self._options
         full_bytes = options.read_ahead * options.range_bytes
         active = self._streams.active(self._clock.monotonic_ms())
         return pace(stream.habit, window_bytes(full_bytes, options.cache_bytes, active), options.range_bytes)
 
     def _read_ahead(self, stream: Stream, stop: int) -> None:
-        fit = self._pace(stream)
-        stream.planned = stream.segment.base, stream.position, fit.step_bytes
+        size = self._read_ahead_size(stream)
+        stream.planned = stream.segment.base, stream.position, size.step_bytes
         chain = islice(self._chain(stream.segment, stop), MOST_AHEAD)
-        for step in plan(chain, stream.position, fit.window_bytes, fit.range_bytes):
+        for step in plan(chain, stream.position, size.window_bytes, size.range_bytes):
             if isinstance(step, Fetch):
                 self._pool.start(step.segment, step.extent, urgent=False)
-            elif step.segment.segment_id not in self._indexes_ahead:
-                task = asyncio.create_task(self._index_then_ahead(step.segment, stream, stop))
-                self._indexes_ahead[step.segment.segment_id] = task
+            elif step.segment.segment_id not in self._index_loads:
+                task = asyncio.create_task(self._load_index_and_read_ahead(step.segment, stream, stop))
+                self._index_loads[step.segment.segment_id] = task
 
-    async def _index_then_ahead(self, segment: RemoteSegment, stream: Stream, stop: int) -> None:
+    async def _load_index_and_read_ahead(self, segment: RemoteSegment, stream: Stream, stop: int) -> None:
         try:
             await self._indexes.boundaries(segment)
         except TierdError as error:
-            log.debug("no read-ahead", extra={"object": segment.indexes_key, "error": str(error)})
+            log.debug(
+                "read-ahead skipped: cannot load the offset index",
+                extra={"object": segment.indexes_key, "error": str(error)},
+            )
             return
         finally:
-            del self._indexes_ahead[segment.segment_id]
+            del self._index_loads[segment.segment_id]
         self._read_ahead(stream, stop)
 
     def _chain(self, segment: RemoteSegment | None, stop: int) -> Iterator[SegmentState]:
         while segment is not None and segment.base < stop:
             slots = self._pool.slots(segment.segment_id)
             yield SegmentState(segment, self._indexes.boundaries_now(segment), slots.map)
-            segment = self._next_data(segment)
+            segment = self._next_nonempty(segment)
 
     async def _aborted(self, first: RemoteSegment, start: int, stop: int) -> tuple[AbortedTxn, ...]:
         return await collect(first, start, stop, self._txn_segments, self._source, self._indexes)
@@ -308,19 +316,19 @@ class RemoteReader:
         for file in files:
             self._cache.unpin(file)
 
-    def _restore(self) -> None:
-        """Take in what an earlier run left in the cache; what is of no use goes."""
+    def _load_existing_files(self) -> None:
+        """Register the cache files of an earlier run, and delete the unusable ones."""
         for name, size_bytes in self._cache.found():
             extent = ExtentName.parse(name)
             if extent is not None:
-                taken = self._pool.restore(extent, size_bytes)
+                is_usable = self._pool.restore(extent, size_bytes)
             else:
-                taken = is_index_name(name)
-                if taken:
+                is_usable = is_index_name(name)
+                if is_usable:
                     self._cache.add(name, size_bytes, _nothing)
-            if not taken:
+            if not is_usable:
                 self._cache.path(name).unlink()
 
 
 def _nothing() -> None:
-    """An index file has no other bookkeeping."""
+    """Index files need no cleanup when they leave the cache."""

@@ -1,4 +1,4 @@
-"""The extents of the segments in use: under way, or landed in a cache file. Event loop only."""
+"""Bookkeeping for the extents that are being downloaded or are cached, one slot per extent. Event loop only."""
 
 import asyncio
 from bisect import bisect_right, insort
@@ -14,7 +14,7 @@ from tierd.tiering.reader.table import BatchTable
 
 @dataclass(frozen=True, slots=True)
 class ExtentName:
-    """A cache file's name: which bytes of which segment it holds, and which offsets."""
+    """The name of a cache file, which encodes its segment, byte range and offset range."""
 
     segment_id: Uuid
     start: int
@@ -27,7 +27,7 @@ class ExtentName:
 
     @classmethod
     def parse(cls, text: str) -> "ExtentName | None":
-        """None when *text* is no such name."""
+        """Return None if *text* is not a valid name."""
         head, *numbers = text[ID_CHARS:].split(".")
         if head or len(numbers) != 4 or not all(n.isascii() and n.isdigit() for n in numbers):
             return None
@@ -43,7 +43,7 @@ class ExtentName:
 
 @dataclass(slots=True, eq=False)
 class Slot:
-    """One extent. Under way: `landing` is set and nothing else is known. Landed: `file` is. Neither: it is gone."""
+    """One extent. `loading` is set during its download and `file` once it is cached. With neither, it was dropped."""
 
     segment_id: Uuid
     start: int
@@ -51,11 +51,11 @@ class Slot:
     ticket: Ticket | None = None
     file: CacheFile | None = None
     table: BatchTable | None = None
-    """None after landing: it was let go to save memory, or the file is from an earlier run; walk the file again."""
+    """None for a cached extent if the table was discarded or the file is from an earlier run. It is then rebuilt."""
     first_offset: int = 0
     next_offset: int = 0
     stop: int = 0
-    """While the end is open: what was asked for."""
+    """The requested end until the download completes, then the actual end."""
 
 
 _FIRST = attrgetter("first_offset")
@@ -68,8 +68,8 @@ class SegmentSlots:
     segment_id: Uuid
     map: ExtentMap = field(default_factory=ExtentMap)
     _slots: dict[int, Slot] = field(default_factory=dict)
-    _landed: list[Slot] = field(default_factory=list)
-    """By offset, which is also by position."""
+    _cached: list[Slot] = field(default_factory=list)
+    """Sorted by offset, and therefore also by position."""
 
     def __len__(self) -> int:
         return len(self._slots)
@@ -81,34 +81,34 @@ class SegmentSlots:
         return slot
 
     def land(self, slot: Slot, file: CacheFile, name: ExtentName) -> None:
-        """The extent is in *file*."""
+        """Record that the extent is cached in *file*."""
         self.map.settle(slot.start, name.stop)
         slot.stop, slot.first_offset, slot.next_offset = name.stop, name.first_offset, name.next_offset
         slot.file = file
-        insort(self._landed, slot, key=_FIRST)
+        insort(self._cached, slot, key=_FIRST)
 
     def remove(self, slot: Slot) -> None:
-        """It did not come, or its file left the cache."""
+        """Remove a slot whose download failed or whose file left the cache."""
         self.map.remove(slot.start)
         del self._slots[slot.start]
         if slot.file is not None:
-            self._landed.remove(slot)
+            self._cached.remove(slot)
         slot.file = slot.table = None
 
     def all(self) -> list[Slot]:
         return list(self._slots.values())
 
     def at(self, position: int) -> Slot | None:
-        """The slot that holds the byte at *position*."""
+        """Return the slot that contains byte *position*."""
         start = self.map.containing(position)
         return None if start is None else self._slots[start]
 
     def holding(self, offset: int) -> Slot | None:
-        """The landed slot with a batch at or above *offset* and one at or below it."""
-        at = bisect_right(self._landed, offset, key=_FIRST) - 1
-        return self._landed[at] if at >= 0 and offset < self._landed[at].next_offset else None
+        """Return the cached slot whose offset range contains *offset*."""
+        at = bisect_right(self._cached, offset, key=_FIRST) - 1
+        return self._cached[at] if at >= 0 and offset < self._cached[at].next_offset else None
 
     def known_below(self, offset: int) -> int:
-        """Up to which position the landed slots show nothing but offsets below *offset*."""
-        at = bisect_right(self._landed, offset, key=_FIRST) - 1
-        return self._landed[at].stop if at >= 0 and self._landed[at].next_offset <= offset else 0
+        """Return a byte position before which, according to the cached slots, all offsets are below *offset*."""
+        at = bisect_right(self._cached, offset, key=_FIRST) - 1
+        return self._cached[at].stop if at >= 0 and self._cached[at].next_offset <= offset else 0

@@ -1,4 +1,4 @@
-"""Where each batch of an extent lies: found once when the extent's bytes are checked, looked up at every read. Pure."""
+"""The batch positions within an extent. The table is built once, during validation, and used by every read. No I/O."""
 
 import struct
 import sys
@@ -13,15 +13,15 @@ from tierd.storage.batch_check import BatchStream
 from tierd.storage.header import CRC_START, HEADER_BYTES, LENGTH_END, MAGIC, BatchHeader
 
 _FRONT = struct.Struct(">qiibIhi")
-"""Base offset to last offset delta of a batch header (storage/FORMAT.md). Alone, because a walk over small batches
-spends its time here: `parse_header` on each would cost five times as much."""
+"""The batch header from base offset to last offset delta (storage/FORMAT.md). Unpacking dominates a scan of small
+batches, and `parse_header` would be five times slower."""
 
 
 class Cut(NamedTuple):
-    """Whole batches in the middle of an extent."""
+    """A run of complete batches within an extent."""
 
     position: int
-    """Of the first byte, from the extent's start."""
+    """Relative to the start of the extent."""
     length: int
     next_offset: int
     """The offset after the last batch."""
@@ -29,13 +29,13 @@ class Cut(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class BatchTable:
-    """The batches of an extent, all of which passed their CRC; at least one."""
+    """The batches of an extent. There is at least one, and all have passed their CRC check."""
 
     bases: "array[int]"
     nexts: "array[int]"
     """The offset after each batch."""
     stops: "array[int]"
-    """Where each batch ends, from the extent's start."""
+    """The end position of each batch, relative to the start of the extent."""
 
     @property
     def first_offset(self) -> int:
@@ -51,14 +51,13 @@ class BatchTable:
 
     @property
     def memory_bytes(self) -> int:
-        """What this object itself takes up."""
         return sys.getsizeof(self.bases) + sys.getsizeof(self.nexts) + sys.getsizeof(self.stops) + 128
 
     def __len__(self) -> int:
         return len(self.bases)
 
     def position(self, number: int) -> int:
-        """Where batch *number* begins, from the extent's start."""
+        """Return the start of batch *number*, relative to the start of the extent."""
         return self.stops[number - 1] if number else 0
 
     def batch(self, number: int) -> Cut:
@@ -69,14 +68,14 @@ class BatchTable:
         return self.bases[number]
 
     def find(self, offset: int) -> int | None:
-        """The number of the first batch whose last offset is at or above *offset*; None when all lie below."""
+        """Return the number of the first batch with last offset >= *offset*, or None."""
         number = bisect_right(self.nexts, offset)
         return number if number < len(self.nexts) else None
 
     def cut(self, number: int, max_bytes: int, stop: int, *, whole_first: bool) -> Cut | None:
-        """Batches from *number* on, as many as fit into *max_bytes* and begin below offset *stop*.
+        """Return the batches from *number* on that fit into *max_bytes* and start before offset *stop*, or None.
 
-        The first one comes whatever its size when *whole_first*. None when no batch qualifies.
+        With *whole_first*, the first batch is included regardless of its size.
         """
         position = self.position(number)
         end = bisect_right(self.stops, position + max_bytes)
@@ -89,39 +88,40 @@ class BatchTable:
 
 
 class Walker:
-    """Checks batches in bytes that come piece by piece: the bytes of object *where* from position *at* on."""
+    """Validates a stream of batches, which starts at byte *at* of object *where*, and builds their table."""
 
     def __init__(self, where: str, at: int, *, floor: int, ceiling: int) -> None:
-        """Offsets must ascend within [floor, ceiling); no CRC covers them."""
+        """Offsets must ascend within [floor, ceiling). They are checked because the CRC does not cover them."""
         self._at = at
         self._floor = floor
         self._ceiling = ceiling
         self._bases, self._nexts, self._stops = array("q"), array("q"), array("q")
         self._stop = 0
-        """Where the whole batches so far end."""
+        """The end position of the last complete batch."""
         self._stream = BatchStream(where, ceiling)
 
     def feed(self, piece: memoryview) -> None:
-        """Raises CorruptFile for a wrong CRC, anything that is no batch, and offsets that are out of order."""
+        """Raises CorruptFile for a CRC mismatch, a malformed batch, or offsets that are out of order."""
         at = 0
         while at < len(piece):
             if not self._stream.in_batch:
-                at = self._whole(piece, at)
+                at = self._add_complete_batches(piece, at)
             taken, header = self._stream.feed(piece[at:], self._at + self._stop, self._floor)
             at += taken
             if header is not None:
                 self._add(header)
 
     def passed(self, piece: bytes) -> bytes:
-        """*piece*, once it is fed."""
+        """Feed *piece* and return it."""
         self.feed(memoryview(piece))
         return piece
 
     def table(self) -> BatchTable | None:
-        """The batches that are whole so far; what is missing of one at the end is the caller's to judge."""
+        """Return the table of the complete batches so far. The caller decides whether a partial last batch is an
+        error."""
         return BatchTable(self._bases, self._nexts, self._stops) if self._bases else None
 
-    def _whole(self, piece: memoryview, at: int) -> int:
+    def _add_complete_batches(self, piece: memoryview, at: int) -> int:
         """Fast path: add the complete v2 batches in *piece* from *at* on, and return where they end.
 
         Anything else, including errors, is left to the stream.
@@ -152,11 +152,10 @@ class Walker:
 
 
 def walk(data: memoryview, where: str, at: int, *, floor: int, ceiling: int) -> BatchTable | None:
-    """Check every batch that lies whole in *data*, the bytes of object *where* from position *at* on.
+    """Validate the complete batches in *data*, which starts at byte *at* of object *where*.
 
-    None when not even the first lies whole there; what a batch at the end lacks is the caller's to judge: see
-    `length`. Raises as `Walker.feed`.
+    Return None if there is none. The caller detects a partial last batch through `length`. Raises CorruptFile.
     """
-    walker = Walker(where, at, floor=floor, ceiling=ceiling)
-    walker.feed(data)
-    return walker.table()
+    builder = Walker(where, at, floor=floor, ceiling=ceiling)
+    builder.feed(data)
+    return builder.table()

@@ -1,4 +1,4 @@
-"""Look-ups by time over remote segments (storage/ENGINE.md, "Read")."""
+"""Timestamp lookups (ListOffsets) in remote segments (storage/ENGINE.md, "Read")."""
 
 import asyncio
 import logging
@@ -31,12 +31,12 @@ _OPTIONAL_CHECK_S = 2.0
 """A search waits no longer than this for the checks of segments that are not known to have hidden timestamps."""
 
 Scan = Callable[[int, str, BatchTable, int], T | None]
-"""(descriptor, name, table, number of the first batch) of an extent -> what was found there. Runs in a thread."""
+"""Searches an extent, given its descriptor, name, table and first batch number. Runs in a thread."""
 
 
 @dataclass(slots=True)
 class _HiddenTimes:
-    """The hidden timestamps (storage/hidden_timestamps.py) in the part of a segment that has been read.
+    """The hidden timestamps (record timestamps that batch headers lack) in the part of a segment that has been read.
 
     A search that times out keeps its progress here, and the client's retry continues it.
     """
@@ -56,7 +56,7 @@ class _HiddenTimes:
 
 
 class TimeLookups:
-    """Event loop only; catalog rows and records are gone through in threads."""
+    """Event loop only. Catalog rows and records are scanned in threads."""
 
     def __init__(
         self,
@@ -79,7 +79,7 @@ class TimeLookups:
         self._hidden.pop(segment_id, None)
 
     async def first_at(self, part: PartitionId, timestamp_ms: int, start: int, stop: int) -> TimestampOffset | None:
-        """The first record with offset in [start, stop) and timestamp >= *timestamp_ms*; control records count."""
+        """Return the first record in [start, stop) with timestamp >= *timestamp_ms*, including control records."""
         segments = await self._segments(part, start, stop)
         checks = remote_checks(segments, timestamp_ms)
         await self._check_dated(segments, checks)
@@ -109,7 +109,7 @@ class TimeLookups:
                     await self._find_hidden(segment, check)
                     known_ms = max(known_ms, self._largest_ms(segment))
         best: TimestampOffset | None = None
-        for segment in sorted(segments, key=lambda one: (-self._largest_ms(one), one.base)):
+        for segment in sorted(segments, key=lambda candidate: (-self._largest_ms(candidate), candidate.base)):
             largest_ms = self._largest_ms(segment)
             if largest_ms >= 0 and (best is None or (largest_ms, -segment.base) > (best.timestamp_ms, -best.offset)):
                 best = _better(best, await self._largest_in(segment, start, stop))
@@ -142,7 +142,7 @@ class TimeLookups:
                 return
             await self._find_hidden(segment, Check.ALL)
 
-        dated = [one for one in segments if one.base in checks and one.largest_timestamp_ms]
+        dated = [candidate for candidate in segments if candidate.base in checks and candidate.largest_timestamp_ms]
         await asyncio.gather(*map(check, dated))
 
     async def _last_lacks_timestamp(self, segment: RemoteSegment) -> bool:
@@ -254,7 +254,7 @@ def remote_checks(segments: Iterable[RemoteSegment], timestamp_ms: int) -> dict[
 def first_at(
     fd: int, name: str, table: BatchTable, number: int, timestamp_ms: int, start: int, stop: int
 ) -> TimestampOffset | None:
-    """Of an extent file, from batch *number* on: the first record in [start, stop) at *timestamp_ms* or later."""
+    """Return the first record in [start, stop) with timestamp >= *timestamp_ms*, from batch *number* of an extent."""
     for header, at in _batches(fd, table, number, stop, name):
         if _max_timestamp(fd, header, at) >= timestamp_ms:
             for record in _records(fd, header, at, name):
@@ -264,7 +264,7 @@ def first_at(
 
 
 def largest_in(fd: int, name: str, table: BatchTable, number: int, start: int, stop: int) -> TimestampOffset | None:
-    """Of an extent file, from batch *number* on: the earliest record in [start, stop) with the largest time."""
+    """Return the earliest record with the largest timestamp in [start, stop), from batch *number* of an extent."""
     best: TimestampOffset | None = None
     for header, at in _batches(fd, table, number, stop, name):
         if best is None or _max_timestamp(fd, header, at) > best.timestamp_ms:
@@ -307,7 +307,7 @@ def _records(fd: int, header: BatchHeader, at: Cut, name: str) -> Iterator[Recor
 
 
 def _better(best: TimestampOffset | None, found: TimestampOffset | None) -> TimestampOffset | None:
-    """The later of the two, of equal ones the earlier offset."""
+    """Return the result with the larger timestamp, or with the lower offset if they are equal."""
     if best is None or found is None:
         return best or found
     return max(best, found, key=lambda at: (at.timestamp_ms, -at.offset))

@@ -1,8 +1,8 @@
-"""What a freshly formatted Kafka is told at its first start: topics with their ids, in `bootstrap.checkpoint`. Pure.
+"""Adds restored topics and their ids to the `bootstrap.checkpoint` file of a freshly formatted Kafka. No I/O.
 
-`kafka-storage.sh format` writes that file: batches of records of Kafka's metadata log, between a control batch that
-opens the file and one that closes it. A record is framed by three varints: frame version 1, the kind of the record, and
-its version. Directories of a topic that is not named there would be set aside as strays.
+`kafka-storage.sh format` writes this file as batches of KRaft metadata records between a header and a footer control
+batch. Each record starts with three varints: frame version 1, the record type and the record version. Kafka would treat
+the directories of a topic that is missing from its metadata as stray.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -20,7 +20,7 @@ _TOPIC = 2
 _PARTITION = 3
 _CONFIG = 4
 _PARTITION_VERSION = 1
-"""The first that says in which directory a replica lies."""
+"""The first PartitionRecord version that has the replica's directory id."""
 _TOPIC_CONFIG = 2
 _NO_TAGS = b"\0"
 _BATCH_RECORDS = 1000
@@ -32,32 +32,41 @@ class BootTopic:
     topic_id: Uuid
     config: Mapping[str, str]
     leader_epochs: Sequence[int]
-    """Of each partition one that is above all of its log."""
+    """For each partition, an epoch higher than any in its log."""
 
 
 def with_topics(raw: bytes, where: str, node_id: int, directory_id: Uuid, topics: Sequence[BootTopic]) -> bytes:
-    """The file *raw* with *topics* instead of those that it has; each partition has its one replica in *directory_id*
-    of *node_id*. Raises CorruptFile when *raw* is no such file."""
+    """Return the file *raw* with its topics replaced by *topics*. Raises CorruptFile if it is not a bootstrap file.
+
+    Each partition gets one replica, in *directory_id* on *node_id*.
+    """
     batches = [(header, raw[at : at + header.size_bytes]) for at, header in walk(raw, where)]
     if len(batches) < 2 or not (batches[0][0].control and batches[-1][0].control):
-        raise CorruptFile(where, 0, "no control batch opens and closes it, as format writes it")
+        raise CorruptFile(
+            where, 0, "not a bootstrap file from `kafka-storage.sh format`: the header or footer batch is missing"
+        )
     (_, head), *middle, (_, foot) = batches
-    kept = [one for header, batch in middle for one in iter_records(batch, header, where) if not _is_topical(one)]
-    made = [record for topic in topics for record in _records(topic, node_id, directory_id)]
-    values = [*(one.value for one in kept), *made]
+    kept = [
+        existing
+        for header, batch in middle
+        for existing in iter_records(batch, header, where)
+        if not _is_topic_record(existing)
+    ]
+    added = [record for topic in topics for record in _records(topic, node_id, directory_id)]
+    values = [*(existing.value for existing in kept), *added]
     timestamp_ms = kept[0].timestamp_ms if kept else parse_header(head).max_timestamp_ms
     out, offset = bytearray(head), parse_header(head).next_offset
     for start in range(0, len(values), _BATCH_RECORDS):
-        some = values[start : start + _BATCH_RECORDS]
-        out += encode_batch([Record(offset + i, timestamp_ms, None, value) for i, value in enumerate(some)])
-        offset += len(some)
+        chunk = values[start : start + _BATCH_RECORDS]
+        out += encode_batch([Record(offset + i, timestamp_ms, None, value) for i, value in enumerate(chunk)])
+        offset += len(chunk)
     end = bytearray(foot)
     patch(end, 0, offset, parse_header(foot).leader_epoch)
     return bytes(out + end)
 
 
-def _is_topical(record: Record) -> bool:
-    """Whether an earlier run has put it there."""
+def _is_topic_record(record: Record) -> bool:
+    """Return whether this is a topic, partition or config record, which an earlier restore must have added."""
     return record.value is not None and record.value[:1] == b"\x01" and record.value[1] in (_TOPIC, _PARTITION, _CONFIG)
 
 

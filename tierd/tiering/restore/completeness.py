@@ -19,15 +19,15 @@ def find_missing_offsets(directory: Path, plan: PartitionPlan) -> Iterator[Findi
 
     The restored files are read, not the bucket, so that a resumed restore also covers the segments of earlier runs.
     """
-    for piece in plan.pieces:
-        if piece.segment.segment_id not in plan.complete and (directory / names.log_file(piece.base)).exists():
-            yield from judge_coverage(_measure(directory, piece), plan.evidence, piece.segment.segment_id)
+    for prefix in plan.pieces:
+        if prefix.segment.segment_id not in plan.complete and (directory / names.log_file(prefix.base)).exists():
+            yield from judge_coverage(_measure(directory, prefix), plan.evidence, prefix.segment.segment_id)
     if (emptied := plan.emptied) is not None:
         yield from judge_coverage(Coverage(emptied.base, emptied.stop), plan.evidence, emptied.segment.segment_id)
 
 
-def _measure(directory: Path, piece: Piece) -> Coverage:
-    base, coverage = piece.base, Coverage(piece.base, piece.stop)
+def _measure(directory: Path, prefix: Piece) -> Coverage:
+    base, coverage = prefix.base, Coverage(prefix.base, prefix.stop)
     path = directory / names.log_file(base)
     size_bytes = path.stat().st_size
     with path.open("rb", buffering=0) as file:

@@ -1,4 +1,4 @@
-"""The end of a segment taken off: its log is cut on the disk, and its indexes tell of what is left."""
+"""Truncates a downloaded segment and its indexes."""
 
 from bisect import bisect_left
 from pathlib import Path
@@ -16,16 +16,16 @@ from tierd.tiering.batches import batches_of
 from tierd.tiering.restore.pieces import Piece
 
 
-def cut_off(disk: Disk, path: Path, piece: Piece, files: IndexFiles, producers: Producers) -> dict[Suffix, bytes]:
-    """The other files of *piece*. The whole segment, checked, lies at *path*; *producers* are as where it begins.
+def cut_off(disk: Disk, path: Path, prefix: Piece, files: IndexFiles, producers: Producers) -> dict[Suffix, bytes]:
+    """Durably truncate the validated segment at *path* to *prefix*, and return the contents of its other files.
 
-    Durable when it returns. Raises CorruptFile, DiskFull, OSError.
+    *producers* is the producer state at the start of the segment. Raises CorruptFile, DiskFull, OSError.
     """
-    position, latest_ms, latest_offset = 0, -1, piece.base
+    position, latest_ms, latest_offset = 0, -1, prefix.base
     with path.open("rb", buffering=0) as reader:
-        scan = SegmentScan(pread(reader.fileno()), path.stat().st_size, piece.base, str(path))
+        scan = SegmentScan(pread(reader.fileno()), path.stat().st_size, prefix.base, str(path))
         for _, header, batch in batches_of(scan):
-            if header.next_offset > piece.stop:
+            if header.next_offset > prefix.stop:
                 break
             take_in(producers, header, batch, 0)
             position = scan.good_bytes
@@ -37,29 +37,29 @@ def cut_off(disk: Disk, path: Path, piece: Piece, files: IndexFiles, producers: 
         file.fsync()
     finally:
         file.close()
-    found = {
-        Suffix.INDEX: _offsets(files, piece, position).to_bytes(),
-        Suffix.TIME_INDEX: _times(files, piece, latest_ms, latest_offset).to_bytes(),
+    contents = {
+        Suffix.INDEX: _truncated_offset_index(files, prefix, position).to_bytes(),
+        Suffix.TIME_INDEX: _truncated_time_index(files, prefix, latest_ms, latest_offset).to_bytes(),
         Suffix.SNAPSHOT: encode_snapshot(producers.entries()),
     }
-    aborted = [one for one in parse_txn_index(files.transaction or b"") if one.marker_offset < piece.stop]
-    return found | ({Suffix.TXN_INDEX: encode_txn_index(aborted)} if aborted else {})
+    aborted = [entry for entry in parse_txn_index(files.transaction or b"") if entry.marker_offset < prefix.stop]
+    return contents | ({Suffix.TXN_INDEX: encode_txn_index(aborted)} if aborted else {})
 
 
-def _offsets(files: IndexFiles, piece: Piece, position: int) -> OffsetEntries:
-    segment = piece.segment
-    found = OffsetEntries.from_bytes(files.offset, segment.base, segment.indexes_key, segment.size_bytes)
-    count = bisect_left(found.positions, position)
-    del found.positions[count:], found.relatives[count:]
-    return found
+def _truncated_offset_index(files: IndexFiles, prefix: Piece, position: int) -> OffsetEntries:
+    segment = prefix.segment
+    entries = OffsetEntries.from_bytes(files.offset, segment.base, segment.indexes_key, segment.size_bytes)
+    count = bisect_left(entries.positions, position)
+    del entries.positions[count:], entries.relatives[count:]
+    return entries
 
 
-def _times(files: IndexFiles, piece: Piece, latest_ms: int, latest_offset: int) -> TimeEntries:
-    """The last entry is the largest time, as closing a segment writes it."""
-    segment = piece.segment
-    found = TimeEntries.from_bytes(files.timestamp, segment.base, segment.indexes_key, segment.next_base)
-    count = bisect_left(found.offsets, piece.stop)
-    del found.offsets[count:], found.timestamps[count:]
-    if latest_ms > (-1 if found.last is None else found.last[0]):
-        found.add(latest_ms, latest_offset)
-    return found
+def _truncated_time_index(files: IndexFiles, prefix: Piece, latest_ms: int, latest_offset: int) -> TimeEntries:
+    """Truncate the time index. Its last entry is the largest timestamp, as after a segment roll."""
+    segment = prefix.segment
+    entries = TimeEntries.from_bytes(files.timestamp, segment.base, segment.indexes_key, segment.next_base)
+    count = bisect_left(entries.offsets, prefix.stop)
+    del entries.offsets[count:], entries.timestamps[count:]
+    if latest_ms > (-1 if entries.last is None else entries.last[0]):
+        entries.add(latest_ms, latest_offset)
+    return entries

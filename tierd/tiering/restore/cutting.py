@@ -1,7 +1,8 @@
-"""Where each partition of a restore ends when it is cut: at its bound, then lower until no transaction is torn.
+"""Finds the end offset ("cut") of each partition in a point-in-time restore. Blocking.
 
-Blocking. Of each partition the segment with the cut is read; others only where they may have a part of a transaction
-that is torn: behind the cut as far as markers may belong to what others keep, before it where a producer is known.
+A cut starts at the requested time or offset and moves back until it splits no transaction. The segment that contains
+the cut is always read. Other segments are read only if they may hold part of a split transaction: later ones may have
+the marker of a transaction that another partition keeps, and earlier ones may have records of the same producer.
 """
 
 import logging
@@ -25,68 +26,68 @@ from tierd.tiering.restore.walk import Bound, Walk
 
 log = logging.getLogger(__name__)
 
-_NOWHERE = Bound()
+_NO_TARGET = Bound()
 
 
 class CutUnknown(TierdError):
-    """The bucket has lost, or has broken, the segment that a cut falls into."""
+    """The segment that contains a cut is missing or corrupt."""
 
 
 @dataclass(slots=True)
-class _Log:
-    """One partition on the way to its cut."""
+class _PartitionState:
+    """The search state of one partition."""
 
     plan: PartitionPlan
     bound: Bound
     cut: int
-    asked: int
-    """Where it ends by its bound alone."""
-    walks: dict[int, Walk] = field(default_factory=dict)
-    """By number of the piece."""
+    requested: int
+    """The cut according to the target alone, before transactions are considered."""
+    scans: dict[int, Walk] = field(default_factory=dict)
+    """By index in `prefixes`."""
     snapshots: dict[int, list[ProducerEntry]] = field(default_factory=dict)
-    """At the end of a piece."""
+    """The producer state at the end of each segment, by index."""
     hanging: dict[tuple[int, int], Transaction] = field(default_factory=dict)
-    """Open at the end of all that the bucket has, when nothing of it was walked."""
+    """The transactions that are open at the remote end offset, if the cut is after the last segment."""
 
     @property
     def pieces(self) -> Sequence[Piece]:
         return self.plan.pieces
 
     @property
-    def holder(self) -> int:
-        """The first piece with something at or behind the cut."""
-        return next((i for i, one in enumerate(self.pieces) if one.stop > self.cut), len(self.pieces))
+    def cut_index(self) -> int:
+        """The index of the first segment with offsets at or after the cut."""
+        return next((i for i, prefix in enumerate(self.pieces) if prefix.stop > self.cut), len(self.pieces))
 
     @property
     def pending(self) -> list[int]:
-        """Pieces that tell how transactions end that are open where a walk ended."""
-        return [i + 1 for i, walk in self.walks.items() if walk.open and self._next_is_unknown(i)]
+        """The unread segments that follow a scan which ended with open transactions."""
+        return [i + 1 for i, scan in self.scans.items() if scan.open and self._next_is_unknown(i)]
 
     def _next_is_unknown(self, at: int) -> bool:
-        return at + 1 < len(self.pieces) and at + 1 not in self.walks
+        return at + 1 < len(self.pieces) and at + 1 not in self.scans
 
     def transactions(self) -> list[Transaction]:
-        """All that are known; those whose end is `pending` as if they had none."""
+        """Return all known transactions. Those whose end is in a `pending` segment appear as open."""
         found = dict(self.hanging)
-        for at, walk in sorted(self.walks.items()):
-            found |= walk.transactions
-            if at + 1 in self.walks:
-                after = self.walks[at + 1].transactions
-                for key, one in walk.transactions.items():
-                    if one.stop is None and key not in after:  # its end lies in what is lost in between
-                        found[key] = replace(one, stop=self.pieces[at + 1].base, ended_ms=one.open_ms)
+        for at, scan in sorted(self.scans.items()):
+            found |= scan.transactions
+            if at + 1 in self.scans:
+                after = self.scans[at + 1].transactions
+                for key, txn in scan.transactions.items():
+                    if txn.stop is None and key not in after:  # its marker is in the gap between the segments
+                        found[key] = replace(txn, stop=self.pieces[at + 1].base, ended_ms=txn.open_ms)
         return list(found.values())
 
 
 @dataclass(slots=True)
 class Cutting:
-    """One `run` over all partitions of a plan that end at a bound."""
+    """Computes consistent cuts for all partitions of a restore. Call `run` once."""
 
     bucket: Bucket
     threads: int
     report: Callable[[Progress], None] = lambda _: None
-    """Gets the segments that are read for it, and their bytes."""
-    _logs: dict[PartitionId, _Log] = field(default_factory=dict)
+    """Receives the number and size of the segments read so far."""
+    _partitions: dict[PartitionId, _PartitionState] = field(default_factory=dict)
     _lock: threading.Lock = field(default_factory=threading.Lock)
     _read: int = 0
     _bytes: int = 0
@@ -94,170 +95,181 @@ class Cutting:
     def run(
         self, plans: Iterable[PartitionPlan], bounds: Mapping[PartitionId, Bound], *, settled: bool = False
     ) -> list[PartitionPlan]:
-        """*plans* with the ends that they have by *bounds*; a partition without one ends where it does. *settled*:
-        the bounds are what an earlier run has found, and nothing is lowered.
+        """Return *plans* truncated according to *bounds*. A partition without a target keeps its end.
 
-        Raises CutUnknown, KeyMissing, RemoteUnavailable.
+        With *settled*, the targets are the results of an earlier run and are not moved back. Raises CutPointUnreadable,
+        KeyMissing, RemoteUnavailable.
         """
-        self._logs = {
-            one.source: _Log(one, bounds.get(one.source, _NOWHERE), one.log_end, one.log_end) for one in plans
+        self._partitions = {
+            plan.source: _PartitionState(plan, bounds.get(plan.source, _NO_TARGET), plan.log_end, plan.log_end)
+            for plan in plans
         }
         with ThreadPoolExecutor(self.threads, "cut") as pool:
-            self._each(pool, self._begin, [(one,) for one in self._logs.values()])
+            self._run_all(pool, self._find_initial_cut, [(state,) for state in self._partitions.values()])
             while not settled:
                 while needed := self._needed(pool):
-                    self._each(pool, self._walk, needed)
+                    self._run_all(pool, self._scan, needed)
                 settled = self._lower()
-        return [_ended(one) for one in self._logs.values()]
+        return [_truncated_plan(state) for state in self._partitions.values()]
 
     def _lower(self) -> bool:
-        """Whether nothing has changed by that."""
-        before = {part: one.cut for part, one in self._logs.items()}
-        cuts = settle(before, {part: one.transactions() for part, one in self._logs.items()})
+        """Move the cuts back to transaction boundaries. Return True if none moved."""
+        before = {part: state.cut for part, state in self._partitions.items()}
+        cuts = settle(before, {part: state.transactions() for part, state in self._partitions.items()})
         for part, cut in cuts.items():
-            self._logs[part].cut = cut
+            self._partitions[part].cut = cut
         return cuts == before
 
     @staticmethod
-    def _each(pool: ThreadPoolExecutor, work: Callable[..., None], calls: Sequence[tuple[object, ...]]) -> None:
+    def _run_all(pool: ThreadPoolExecutor, work: Callable[..., None], calls: Sequence[tuple[object, ...]]) -> None:
         for done in [pool.submit(work, *call) for call in calls]:
             done.result()
 
-    def _begin(self, one: _Log) -> None:
-        """Find where the bound lies."""
-        found = self._find_cut(one, _suspects(one))
-        if one.bound.until_ms is not None and any(walk.has_hidden_timestamps for walk in one.walks.values()):
-            found = self._find_cut(one, {piece.base for piece in one.pieces})  # its manifests cannot be trusted
+    def _find_initial_cut(self, state: _PartitionState) -> None:
+        """Find the initial cut from the partition's target."""
+        found = self._find_cut(state, _suspects(state))
+        if state.bound.until_ms is not None and any(scan.has_hidden_timestamps for scan in state.scans.values()):
+            # the manifests' timestamps are unreliable
+            found = self._find_cut(state, {prefix.base for prefix in state.pieces})
         if found is not None:
-            one.cut = one.asked = found
+            state.cut = state.requested = found
             return
-        if one.bound.offset is not None:
-            one.cut = one.asked = min(one.bound.offset, one.plan.log_end)
-        if one.holder == len(one.pieces) and one.pieces:
-            walk = Walk(_NOWHERE).run(self._snapshot(one, len(one.pieces) - 1), ())
-            one.hanging = dict(walk.transactions)
+        if state.bound.offset is not None:
+            state.cut = state.requested = min(state.bound.offset, state.plan.log_end)
+        if state.cut_index == len(state.pieces) and state.pieces:
+            scan = Walk(_NO_TARGET).run(self._snapshot(state, len(state.pieces) - 1), ())
+            state.hanging = dict(scan.transactions)
 
-    def _find_cut(self, one: _Log, suspects: Container[int]) -> int | None:
-        """Walk the pieces that may reach the bound, and those whose base is in *suspects*, until one does."""
-        for at, piece in enumerate(one.pieces):
-            may_reach = _may_reach(piece, one.bound)
-            if not may_reach and piece.base not in suspects:
+    def _find_cut(self, state: _PartitionState, suspects: Container[int]) -> int | None:
+        """Scan the segments that may reach the target, and those whose base offset is in *suspects*, until one does."""
+        for at, prefix in enumerate(state.pieces):
+            may_reach = _may_reach(prefix, state.bound)
+            if not may_reach and prefix.base not in suspects:
                 continue
-            if one.bound.offset is not None and piece.base >= one.bound.offset:
+            if state.bound.offset is not None and prefix.base >= state.bound.offset:
                 break
-            if at not in one.walks:
-                self._walk(one, at, may_reach)
-            if one.walks[at].cut is not None or one.bound.offset is not None:
-                return one.walks[at].cut
+            if at not in state.scans:
+                self._scan(state, at, may_reach)
+            if state.scans[at].cut is not None or state.bound.offset is not None:
+                return state.scans[at].cut
         return None
 
-    def _walk(self, one: _Log, at: int, must: bool) -> None:
-        """*must*: the cut may lie there. What is lost of the others will not be restored, and has no say."""
-        piece, known = one.pieces[at], list[ProducerEntry]()
+    def _scan(self, state: _PartitionState, at: int, required: bool) -> None:
+        """Scan one segment. An unreadable one is an error if it is *required*, that is, if it may contain the cut.
+
+        Other unreadable segments will not be restored, so they do not affect the cut.
+        """
+        prefix, producers = state.pieces[at], list[ProducerEntry]()
         try:
-            known = producers_before(self.bucket, one.pieces, at).entries()
-            one.walks[at] = Walk(one.bound).run(known, remote_batches(self.bucket, piece.segment, piece.size_bytes))
+            producers = producers_before(self.bucket, state.pieces, at).entries()
+            state.scans[at] = Walk(state.bound).run(
+                producers, remote_batches(self.bucket, prefix.segment, prefix.size_bytes)
+            )
         except (NotFound, CorruptFile) as error:
-            if must:
-                what = f"{one.plan.name} cannot be cut there, for the bucket has lost the records: {error}"
-                raise CutUnknown(f"{what}: restore it whole, or with another end") from error
-            one.walks[at] = Walk(_NOWHERE).run(known, ())
+            if required:
+                message = (
+                    f"cannot find the restore point of {state.plan.name}: the segment is missing or corrupt: {error}"
+                )
+                raise CutUnknown(f"{message}; restore the whole partition, or choose another restore point") from error
+            state.scans[at] = Walk(_NO_TARGET).run(producers, ())
         with self._lock:
             self._read += 1
-            self._bytes += piece.size_bytes
+            self._bytes += prefix.size_bytes
             self.report(
-                Progress(self._read, self._read, self._bytes, self._bytes, f"read for the end of {one.plan.name}")
+                Progress(
+                    self._read, self._read, self._bytes, self._bytes, f"finding the restore point of {state.plan.name}"
+                )
             )
 
-    def _snapshot(self, one: _Log, at: int) -> list[ProducerEntry]:
-        """What a piece says of the producers at its end; nothing when that is lost."""
-        if at not in one.snapshots:
+    def _snapshot(self, state: _PartitionState, at: int) -> list[ProducerEntry]:
+        """Return the producer state at the end of a segment, or an empty list if it is unreadable."""
+        if at not in state.snapshots:
             try:
-                one.snapshots[at] = snapshot_at_end(self.bucket, one.pieces[at].segment)
+                state.snapshots[at] = snapshot_at_end(self.bucket, state.pieces[at].segment)
             except (NotFound, CorruptFile) as error:
-                log.warning("what producers did is not known: %s", error)
-                one.snapshots[at] = []
-        return one.snapshots[at]
+                log.warning("cannot read a segment's producer snapshot: %s", error)
+                state.snapshots[at] = []
+        return state.snapshots[at]
 
-    # -- what else must be read before all that is known is all that counts --
+    def _needed(self, pool: ThreadPoolExecutor) -> list[tuple[_PartitionState, int, bool]]:
+        """Return the `_scan` arguments for the segments that must still be read to know all relevant transactions."""
+        split = self._split_transactions()
+        alone = len(self._partitions) == 1
 
-    def _needed(self, pool: ThreadPoolExecutor) -> list[tuple[_Log, int, bool]]:
-        """Arguments for `_walk`."""
-        torn = self._torn()
-        alone = len(self._logs) == 1
-
-        def of(one: _Log) -> set[int]:
-            found = {one.holder, *one.pending} if one.cut < one.plan.log_end else set(one.pending)
+        def needed_indexes(state: _PartitionState) -> set[int]:
+            found = {state.cut_index, *state.pending} if state.cut < state.plan.log_end else set(state.pending)
             if not alone:
-                found |= {*self._behind(one), *self._before(one, torn)}
-            return {at for at in found if at < len(one.pieces) and at not in one.walks}
+                found |= {*self._needed_after_cut(state), *self._needed_before_cut(state, split)}
+            return {at for at in found if at < len(state.pieces) and at not in state.scans}
 
-        logs = list(self._logs.values())
+        logs = list(self._partitions.values())
         return [
-            (one, at, one.pieces[at].base < one.cut < one.pieces[at].stop)
-            for one, found in zip(logs, pool.map(of, logs), strict=True)
+            (state, at, state.pieces[at].base < state.cut < state.pieces[at].stop)
+            for state, found in zip(logs, pool.map(needed_indexes, logs), strict=True)
             for at in sorted(found)
         ]
 
-    def _behind(self, one: _Log) -> list[int]:
-        """The next piece behind the cut that may have the end of a transaction that is kept in another partition."""
-        if one.cut >= one.plan.log_end:
+    def _needed_after_cut(self, state: _PartitionState) -> list[int]:
+        """Return the next segment after the cut that may have the marker of a transaction that another partition
+        keeps."""
+        if state.cut >= state.plan.log_end:
             return []
-        for at in range(one.holder, len(one.pieces)):
-            walk = one.walks.get(at)
-            if walk is None and self._has_transactions(one, at):
+        for at in range(state.cut_index, len(state.pieces)):
+            scan = state.scans.get(at)
+            if scan is None and self._has_transactions(state, at):
                 return [at]
-            if walk is not None and one.bound.until_ms is not None:
-                last_ms = max((txn.ended_ms for txn in walk.ended), default=-1)
-                if last_ms >= one.bound.until_ms + SPREAD_MS:
+            if scan is not None and state.bound.until_ms is not None:
+                last_ms = max((txn.ended_ms for txn in scan.ended), default=-1)
+                if last_ms >= state.bound.until_ms + SPREAD_MS:
                     return []
         return []
 
-    def _has_transactions(self, one: _Log, at: int) -> bool:
-        if one.pieces[at].segment.layout.transaction is not None:
+    def _has_transactions(self, state: _PartitionState, at: int) -> bool:
+        if state.pieces[at].segment.layout.transaction is not None:
             return True
-        known = [*self._snapshot(one, at), *(self._snapshot(one, at - 1) if at else ())]
+        known = [*self._snapshot(state, at), *(self._snapshot(state, at - 1) if at else ())]
         return any(entry.coordinator_epoch is not None or entry.txn_first_offset is not None for entry in known)
 
-    def _torn(self) -> dict[int, int]:
-        """Producer -> the earliest time at which a transaction of it ended that is cut somewhere."""
+    def _split_transactions(self) -> dict[int, int]:
+        """Return, by producer id, the earliest end time of a transaction that is cut off in any partition."""
         found: dict[int, int] = {}
-        for one in self._logs.values():
-            for txn in one.transactions():
-                if txn.is_cut_at(one.cut):
+        for state in self._partitions.values():
+            for txn in state.transactions():
+                if txn.is_cut_at(state.cut):
                     time_ms = txn.open_ms if txn.stop is None else txn.ended_ms
                     found[txn.producer_id] = min(time_ms, found.get(txn.producer_id, time_ms))
         return found
 
-    def _before(self, one: _Log, torn: Mapping[int, int]) -> Iterable[int]:
-        """Pieces below the cut that may have a part of what is torn elsewhere."""
-        for at, piece in enumerate(one.pieces[: one.holder + 1]):
-            latest_ms = piece.segment.largest_timestamp_ms
-            if at in one.walks or latest_ms is None:
+    def _needed_before_cut(self, state: _PartitionState, split: Mapping[int, int]) -> Iterable[int]:
+        """Yield the segments before the cut that may have part of a transaction that is cut off in another
+        partition."""
+        for at, prefix in enumerate(state.pieces[: state.cut_index + 1]):
+            latest_ms = prefix.segment.largest_timestamp_ms
+            if at in state.scans or latest_ms is None:
                 continue
-            producers = {who for who, since_ms in torn.items() if latest_ms >= since_ms - SPREAD_MS}
-            if producers and any(entry.producer_id in producers for entry in self._snapshot(one, at)):
+            producers = {producer_id for producer_id, since_ms in split.items() if latest_ms >= since_ms - SPREAD_MS}
+            if producers and any(entry.producer_id in producers for entry in self._snapshot(state, at)):
                 yield at
 
 
-def _suspects(one: _Log) -> set[int]:
-    """Bases of the pieces to search for timestamps that their manifests lack (storage/hidden_timestamps.py)."""
-    until_ms = one.bound.until_ms
+def _suspects(state: _PartitionState) -> set[int]:
+    """Return the base offsets of the segments that may have timestamps which their manifests lack."""
+    until_ms = state.bound.until_ms
     if until_ms is None:
         return set()
     # A restore has no deadline, so it does not rule out segments by their append time.
-    return set(remote_checks((replace(piece.segment, append_ms=until_ms) for piece in one.pieces), until_ms))
+    return set(remote_checks((replace(prefix.segment, append_ms=until_ms) for prefix in state.pieces), until_ms))
 
 
-def _may_reach(piece: Piece, bound: Bound) -> bool:
+def _may_reach(prefix: Piece, bound: Bound) -> bool:
     if bound.offset is not None:
-        return piece.stop > bound.offset
-    latest_ms = piece.segment.largest_timestamp_ms
+        return prefix.stop > bound.offset
+    latest_ms = prefix.segment.largest_timestamp_ms
     return bound.until_ms is not None and latest_ms is not None and latest_ms >= bound.until_ms
 
 
-def _ended(one: _Log) -> PartitionPlan:
-    if one.cut >= one.plan.log_end:
-        return one.plan
-    places = {offset: position for walk in one.walks.values() for offset, position in walk.places.items()}
-    return one.plan.cut_at(one.cut, places.get(one.cut), torn=one.cut < one.asked)
+def _truncated_plan(state: _PartitionState) -> PartitionPlan:
+    if state.cut >= state.plan.log_end:
+        return state.plan
+    places = {offset: position for scan in state.scans.values() for offset, position in scan.places.items()}
+    return state.plan.cut_at(state.cut, places.get(state.cut), torn=state.cut < state.requested)

@@ -1,4 +1,4 @@
-"""A partition that no bucket has, made of batches that the restore itself has written: one segment, as after a stop."""
+"""Writes a one-segment partition from batches that the restore generates, such as consumer group offsets."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -17,12 +17,14 @@ from tierd.tiering.restore.partition import under_way
 
 _INTERVAL_BYTES = 4096
 EPOCH = 0
-"""The leader epoch of its batches."""
+"""The leader epoch of the generated batches."""
 
 
 def make_partition(disk: Disk, root: Path, name: TopicPartition, topic_id: Uuid, batches: Sequence[bytes]) -> int:
-    """Make its directory in *root*, durable with its name, out of *batches* from offset 0 on; what an earlier run has
-    made stays. The offset after the last batch. Raises DiskFull, OSError."""
+    """Durably create the partition in *root* from *batches*, which start at offset 0, and return its log end offset.
+
+    A directory from an earlier run is kept. Raises DiskFull, OSError.
+    """
     folder, final = under_way(root, name, topic_id), root / partition_directory(name)
     if final.exists():
         return end_of(final / log_file(0), 0)

@@ -1,4 +1,4 @@
-"""How far consumer groups had come, for the topics of a restore: out of a group file, and not behind a log's end."""
+"""Restores consumer group offsets from a backup in the bucket, clamped to the restored log end offsets."""
 
 import logging
 from collections.abc import Iterator, Mapping
@@ -19,25 +19,25 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Clamped:
-    """What a group file comes to."""
+    """The committed offsets to restore."""
 
     taken_ms: int
     groups: tuple[GroupOffsets, ...]
-    """Topics by the names and ids that they get."""
+    """With the names and ids of the restored topics."""
     set_back: int
-    """Offsets that lay behind the end of what is restored: they are that end."""
+    """The number of offsets that were after the restored log end offset and were reset to it."""
     dropped: int
-    """Offsets in topics and partitions that are not restored."""
+    """The number of offsets for partitions that are not restored."""
 
     @property
     def offsets(self) -> int:
-        return sum(len(one.offsets) for one in self.groups)
+        return sum(len(group.offsets) for group in self.groups)
 
 
 def find_groups(bucket: Bucket, until_ms: int | None) -> GroupFile | None:
-    """The newest file, of those that were taken until then; without one the oldest, for later commits are set back.
+    """Return the newest backup taken by *until_ms*, or else the oldest one, whose later commits will be clamped.
 
-    None when the bucket has none that is whole. Raises NewerFormat, RemoteUnavailable.
+    Return None if the bucket has no valid backup. Raises NewerFormat, RemoteUnavailable.
     """
     last = None
     for file in _files(bucket):
@@ -48,7 +48,7 @@ def find_groups(bucket: Bucket, until_ms: int | None) -> GroupFile | None:
 
 
 def _files(bucket: Bucket) -> Iterator[GroupFile]:
-    """The newest first."""
+    """Yield the valid backups, newest first."""
     for written in reversed(list_files(bucket, Series.GROUPS)):
         key = bucket.keys.numbered(Series.GROUPS, written.epoch, written.sequence)
         try:
@@ -58,41 +58,41 @@ def _files(bucket: Bucket) -> Iterator[GroupFile]:
         except NewerFormat:
             raise
         except CorruptFile as error:
-            log.warning("a group file does not parse, another one is taken: %s", error)
+            log.warning("skipping a corrupt group offsets backup: %s", error)
 
 
 def clamp(file: GroupFile, plan: Plan, ids: Mapping[Uuid, Uuid], now_ms: int) -> Clamped:
-    """*ids*: those that the topics get, by those that they have in the bucket.
+    """Map the offsets in *file* to the restored partitions. *ids* maps source topic ids to restored ones.
 
-    Offsets count as committed at *now_ms*, or a group would lose them for having been away before it can come back.
+    The commit time becomes *now_ms*, so that the offsets do not expire before the group can reconnect.
     """
-    by_id = {(one.source.topic_id, one.name.partition): one for one in plan.partitions}
-    by_name = {(one.name.topic, one.name.partition): one for one in plan.partitions}
+    by_id = {(entry.source.topic_id, entry.name.partition): entry for entry in plan.partitions}
+    by_name = {(entry.name.topic, entry.name.partition): entry for entry in plan.partitions}
     groups, set_back, dropped = list[GroupOffsets](), 0, 0
     for group in file.groups:
         kept = []
-        for one in group.offsets:
-            part = by_name.get((one.topic, one.partition))
-            if one.topic_id is not None:
-                part = by_id.get((one.topic_id, one.partition))
+        for entry in group.offsets:
+            part = by_name.get((entry.topic, entry.partition))
+            if entry.topic_id is not None:
+                part = by_id.get((entry.topic_id, entry.partition))
             if part is None:
                 dropped += 1
                 continue
-            kept.append(_moved(one, part, ids[part.source.topic_id], now_ms))
-            set_back += one.offset > part.log_end
+            kept.append(_clamped(entry, part, ids[part.source.topic_id], now_ms))
+            set_back += entry.offset > part.log_end
         if kept:
             groups.append(GroupOffsets(group.group, tuple(kept)))
     return Clamped(taken_ms=file.taken_ms, groups=tuple(groups), set_back=set_back, dropped=dropped)
 
 
-def _moved(one: GroupOffset, part: PartitionPlan, topic_id: Uuid, now_ms: int) -> GroupOffset:
-    late = one.offset > part.log_end
+def _clamped(committed: GroupOffset, part: PartitionPlan, topic_id: Uuid, now_ms: int) -> GroupOffset:
+    is_past_end = committed.offset > part.log_end
     return replace(
-        one,
+        committed,
         topic=part.name.topic,
         topic_id=topic_id,
-        offset=min(one.offset, part.log_end),
-        leader_epoch=None if late else one.leader_epoch,
+        offset=min(committed.offset, part.log_end),
+        leader_epoch=None if is_past_end else committed.leader_epoch,
         commit_ms=now_ms,
-        expire_ms=None if one.expire_ms is None else now_ms + max(0, one.expire_ms - one.commit_ms),
+        expire_ms=None if committed.expire_ms is None else now_ms + max(0, committed.expire_ms - committed.commit_ms),
     )

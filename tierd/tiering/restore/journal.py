@@ -1,4 +1,4 @@
-"""What a restore keeps beside its target until it is whole: where from, and the new ids of its topics."""
+"""The journal of an unfinished restore: its parameters and the new topic ids, which a resumed run must reuse."""
 
 import os
 from collections.abc import Iterable
@@ -12,7 +12,7 @@ from tierd.remote.documents import Document, Id
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NewId:
-    """A restored topic is another one than its source, unless its id was to be kept: both may go on, in one bucket."""
+    """A restored topic gets a new id unless ids are kept, so that it and its source can both continue in one bucket."""
 
     source: Id
     topic_id: Id
@@ -20,7 +20,7 @@ class NewId:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class End:
-    """A partition is to end at *offset*."""
+    """The offset at which a restored partition ends."""
 
     topic: str
     partition: int
@@ -29,18 +29,18 @@ class End:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Asked:
-    """What somebody wants; another run of the same restore wants the same."""
+    """The parameters of a restore. A resumed run must have the same ones."""
 
     url: str
     wanted: tuple[str, ...] = ()
-    """The topics that were asked for by name; none: all."""
+    """The requested topic names. Empty means all topics."""
     until_ms: int | None = None
     ends: tuple[End, ...] = ()
-    """By topic and partition; those of others are where the bucket's are."""
+    """The requested end offsets. Other partitions end at their remote end offset."""
 
     keep_ids: bool = False
     kafka: bool = False
-    """Into a directory that Kafka has formatted."""
+    """Whether the target is a log directory formatted by Kafka."""
 
     @property
     def cuts(self) -> bool:
@@ -50,7 +50,7 @@ class Asked:
         what = f"topics {', '.join(self.wanted)}" if self.wanted else "all topics"
         until = "" if self.until_ms is None else f", until {self.until_ms} ms"
         ends = ", to given offsets" if self.ends else ""
-        how = f"{', under their ids' if self.keep_ids else ''}{', for Kafka' if self.kafka else ''}"
+        how = f"{', keeping topic ids' if self.keep_ids else ''}{', for Kafka' if self.kafka else ''}"
         return f"{self.url}, {what}{until}{ends}{how}"
 
 
@@ -59,22 +59,22 @@ class Journal:
     asked: Asked
     topics: tuple[NewId, ...] = ()
     groups_id: Id | None = None
-    """Of the topic that the offsets of groups are kept in."""
+    """The topic id of the restored `__consumer_offsets` topic."""
     ends: tuple[End, ...] = ()
-    """Of all partitions, when they are cut: the bucket may have more at the next run, and that must not move them."""
+    """The computed cuts of all partitions. They must not move if the bucket has grown by the next run."""
 
     def new_id(self, source: Uuid) -> Uuid:
-        return next(one.topic_id for one in self.topics if one.source == source)
+        return next(mapping.topic_id for mapping in self.topics if mapping.source == source)
 
     @property
     def ids(self) -> dict[Uuid, Uuid]:
-        """New ones by those in the bucket."""
-        return {one.source: one.topic_id for one in self.topics}
+        """The restored topic ids by source topic id."""
+        return {mapping.source: mapping.topic_id for mapping in self.topics}
 
     def with_ids(self, sources: Iterable[Uuid]) -> "Journal":
-        """With an id for each of these topics; those that are there stay."""
-        known = {one.source for one in self.topics}
-        new = (NewId(source=one, topic_id=self._id_for(one)) for one in sources if one not in known)
+        """Return a journal with an id for each of *sources*, keeping the ids already assigned."""
+        known = {mapping.source for mapping in self.topics}
+        new = (NewId(source=source, topic_id=self._id_for(source)) for source in sources if source not in known)
         return replace(self, topics=(*self.topics, *new), groups_id=self.groups_id or _random_id())
 
     def _id_for(self, source: Uuid) -> Uuid:
@@ -85,7 +85,7 @@ JOURNAL = Document(Journal)
 
 
 def load(path: Path) -> Journal | None:
-    """None when no restore is under way. Raises CorruptFile."""
+    """Return None if no restore is in progress. Raises CorruptFile."""
     try:
         return JOURNAL.parse(path.read_bytes(), str(path))
     except FileNotFoundError:
@@ -93,12 +93,12 @@ def load(path: Path) -> Journal | None:
 
 
 def keep(disk: Disk, path: Path, journal: Journal) -> None:
-    """Durable when it returns. Raises DiskFull, OSError."""
+    """Write the journal durably. Raises DiskFull, OSError."""
     publish(disk, path, JOURNAL.encode(journal))
 
 
 def _random_id() -> Uuid:
-    """As Kafka's, none begins with a dash: they are typed after options."""
+    """Like Kafka, avoid ids that start with a dash, because they would be parsed as command-line options."""
     while True:
         found = Uuid(os.urandom(ID_BYTES))
         if not str(found).startswith("-"):

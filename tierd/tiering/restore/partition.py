@@ -1,5 +1,8 @@
-"""A partition directory on its way: under a name with `-delete` until it is whole, so that no broker serves a part of
-it: Kafka and tierd remove such a directory when they start."""
+"""Assembles a restored partition directory and reports its missing offsets.
+
+The directory has a `-delete` suffix until it is complete. Kafka and tierd remove such directories at startup, so no
+broker serves a partial restore.
+"""
 
 import hashlib
 from collections.abc import Mapping, Sequence, Set
@@ -35,7 +38,7 @@ from tierd.tiering.verify.verdicts import Finding, Verdict
 
 @dataclass(frozen=True, slots=True)
 class Lost:
-    """Offsets [start, stop) that the bucket does not have."""
+    """Offsets [start, stop) that are missing from the bucket."""
 
     start: int
     stop: int
@@ -45,34 +48,34 @@ class Lost:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Restored:
-    """A partition directory as it is now, over offsets [log_start, log_end)."""
+    """The result for one partition, which has offsets [log_start, log_end)."""
 
     plan: PartitionPlan
     topic_id: Uuid
     log_start: int
     log_end: int
     size_bytes: int
-    """Of its `.log` files."""
+    """The total size of its `.log` files."""
     lost: tuple[Lost, ...]
     warnings: tuple[Finding, ...] = ()
     """Offsets without a record that compaction removed or could have removed."""
 
 
 def under_way(root: Path, name: TopicPartition, topic_id: Uuid) -> Path:
-    """Where a partition is made; the same in each run of one restore."""
-    mine = hashlib.sha256(str(PartitionId(topic_id, name.partition)).encode()).digest()
-    return root / marked_directory(name, UUID(bytes=mine[:16]), DirectoryMark.DELETE)
+    """Return the temporary directory of a partition. It is the same in every run of one restore."""
+    digest = hashlib.sha256(str(PartitionId(topic_id, name.partition)).encode()).digest()
+    return root / marked_directory(name, UUID(bytes=digest[:16]), DirectoryMark.DELETE)
 
 
 @dataclass(frozen=True, slots=True)
 class Folder:
-    """Where a partition is made in the data directory *root*."""
+    """A partition that is being restored into the data directory *root*."""
 
     root: Path
     plan: PartitionPlan
     topic_id: Uuid
     failed: dict[int, str] = field(default_factory=dict)
-    """Why the segment at this base could not be made."""
+    """The error of each segment that could not be restored, by base offset."""
 
     @property
     def final(self) -> Path:
@@ -83,19 +86,19 @@ class Folder:
         return under_way(self.root, self.plan.name, self.topic_id)
 
     def finish(self, disk: Disk) -> None:
-        """Give it its name, durably. Raises DiskFull, OSError."""
-        ends = [one.stop for one in self.plan.pieces if one.base not in self.failed]
-        bases = [one.base for one in self.plan.pieces if one.base not in self.failed]
+        """Write the remaining files and durably rename the directory to its final name. Raises DiskFull, OSError."""
+        ends = [item.stop for item in self.plan.pieces if item.base not in self.failed]
+        bases = [item.base for item in self.plan.pieces if item.base not in self.failed]
         if not bases or _end(self.path, bases[-1]) != self.plan.log_end:
-            # What is written next must not get offsets that records had which are no more.
+            # Add an empty active segment, so that the offsets of lost or compacted records are not reused.
             bases.append(self.plan.log_end)
             for suffix in (Suffix.INDEX, Suffix.TIME_INDEX, Suffix.LOG):
                 disk.write_new(self.path / segment_file(self.plan.log_end, suffix), b"")
-        self._tidy(disk, frozenset(bases), frozenset(ends))
+        self._remove_stale_files(disk, frozenset(bases), frozenset(ends))
         for base, stop, following in zip(bases, ends, bases[1:], strict=False):
             if stop < following:
-                self._abort_torn(disk, base, stop, following)
-        lineage = Lineage(self.path, disk, [EpochEntry(one.epoch, one.start) for one in self.plan.epochs])
+                self._abort_open_transactions(disk, base, stop, following)
+        lineage = Lineage(self.path, disk, [EpochEntry(item.epoch, item.start) for item in self.plan.epochs])
         lineage.cut_start(max(self.plan.log_start, bases[0]))
         lineage.save()
         disk.write_new(self.path / PARTITION_METADATA, encode_partition_metadata(self.topic_id))
@@ -104,19 +107,22 @@ class Folder:
         disk.replace(self.path, self.final)
         disk.fsync_dir(self.root)
 
-    def _abort_torn(self, disk: Disk, base: int, stop: int, following: int) -> None:
-        """Offsets [stop, following) are lost behind the segment at *base*: its transaction index gets `torn_at`."""
+    def _abort_open_transactions(self, disk: Disk, base: int, stop: int, following: int) -> None:
+        """Mark the transactions that are open at the gap [stop, following) as aborted, in the index of segment
+        *base*."""
         snapshot, index = (
             self.path / segment_file(stop, Suffix.SNAPSHOT),
             self.path / segment_file(base, Suffix.TXN_INDEX),
         )
-        torn = torn_at(snapshot.read_bytes(), stop, str(snapshot))[: following - stop] if snapshot.exists() else []
-        if torn:
-            own = parse_txn_index(index.read_bytes(), str(index)) if index.exists() else []
-            publish(disk, index, encode_txn_index([*(one for one in own if one.marker_offset < stop), *torn]))
+        aborted = torn_at(snapshot.read_bytes(), stop, str(snapshot))[: following - stop] if snapshot.exists() else []
+        if aborted:
+            existing = parse_txn_index(index.read_bytes(), str(index)) if index.exists() else []
+            publish(
+                disk, index, encode_txn_index([*(entry for entry in existing if entry.marker_offset < stop), *aborted])
+            )
 
-    def _tidy(self, disk: Disk, bases: Set[int], ends: Set[int]) -> None:
-        """An earlier run may have had other segments to make, and one that was cut off leaves temporary files."""
+    def _remove_stale_files(self, disk: Disk, bases: Set[int], ends: Set[int]) -> None:
+        """Delete temporary files, and segments from an earlier run that are no longer in the plan."""
         for path in self.path.iterdir():
             file = parse_segment_file(path.name)
             if path.name in (LEADER_EPOCH_CHECKPOINT, PARTITION_METADATA):
@@ -126,14 +132,14 @@ class Folder:
                 disk.unlink(path)
 
     def result(self, accepted: Sequence[Gap], missing: Sequence[Finding] = ()) -> Restored:
-        """What lies there once it has its name. *missing*: the offsets without a record inside its segments."""
+        """Describe the finished directory. *missing* has the offsets without a record inside its segments."""
         spans = [(gap.start, gap.stop) for gap in accepted]
         inside = [
-            Lost(one.start, one.stop, one.reason, not holes(spans, one.start, one.stop))
-            for one in missing
-            if one.verdict is Verdict.FAILURE
+            Lost(finding.start, finding.stop, finding.reason, not holes(spans, finding.start, finding.stop))
+            for finding in missing
+            if finding.verdict is Verdict.FAILURE
         ]
-        sizes = _logs(self.final)
+        sizes = _log_sizes(self.final)
         last = max(sizes)
         end, start = _end(self.final, last), max(self.plan.log_start, min(sizes))
         return Restored(
@@ -143,26 +149,26 @@ class Folder:
             log_end=end,
             size_bytes=sum(sizes.values()),
             lost=tuple(sorted([*self._lost(sizes, end, accepted), *inside], key=lambda lost: lost.start)),
-            warnings=tuple(one for one in missing if one.verdict is Verdict.WARNING),
+            warnings=tuple(finding for finding in missing if finding.verdict is Verdict.WARNING),
         )
 
     def _lost(self, sizes: Mapping[int, int], end: int, accepted: Sequence[Gap]) -> list[Lost]:
         found, at = [], self.plan.log_start
-        here = [one for one in self.plan.pieces if one.base in sizes]
-        here += filter(None, [self.plan.emptied])
+        restored = [prefix for prefix in self.plan.pieces if prefix.base in sizes]
+        restored += filter(None, [self.plan.emptied])
         spans = [(gap.start, gap.stop) for gap in accepted]
-        for base, next_base in [*((one.base, one.stop) for one in here), (end, end)]:
+        for base, next_base in [*((prefix.base, prefix.stop) for prefix in restored), (end, end)]:
             if at < base:
-                reasons = [why for where, why in sorted(self.failed.items()) if at <= where < base]
-                known = not holes(spans, at, base)
-                found.append(Lost(at, base, "; ".join(reasons) or "no segment has these offsets", known))
+                reasons = [error for where, error in sorted(self.failed.items()) if at <= where < base]
+                is_accepted = not holes(spans, at, base)
+                found.append(Lost(at, base, "; ".join(reasons) or "no segment has these offsets", is_accepted))
             at = max(at, next_base)
-        reason = "the source had lost these offsets before it was copied"
+        reason = "these offsets were already missing from the source log when it was copied"
         return [*found, *(Lost(*span, reason, not holes(spans, *span)) for span in self.plan.lost_end)]
 
 
-def _logs(folder: Path) -> dict[int, int]:
-    """Size of each log by its base."""
+def _log_sizes(folder: Path) -> dict[int, int]:
+    """Return the size of each `.log` file by base offset."""
     files = ((parse_segment_file(path.name), path) for path in folder.iterdir())
     return {file.offset: path.stat().st_size for file, path in files if file is not None and file.suffix is Suffix.LOG}
 

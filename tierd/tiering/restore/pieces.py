@@ -1,4 +1,4 @@
-"""What is made of each segment, and what producers were known where a piece begins. Blocking."""
+"""The part of a remote segment that is restored, and the producer state at its start. Blocking."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -15,7 +15,7 @@ from tierd.tiering.segments import RemoteSegment
 
 @dataclass(frozen=True, slots=True)
 class Piece:
-    """The batches of a segment below offset *stop*: its first *size_bytes*."""
+    """The batches of a segment before offset *stop*, which are its first *size_bytes*. Usually the whole segment."""
 
     segment: RemoteSegment
     stop: int
@@ -35,33 +35,37 @@ def whole(segment: RemoteSegment) -> Piece:
 
 
 def piece_below(bucket: Bucket, segment: RemoteSegment, stop: int) -> Piece:
-    """What another segment does not have that begins at *stop*. Raises as `remote_batches`."""
+    """Return the prefix before *stop*, where an overlapping segment starts. Raises what `remote_batches` raises."""
     for position, header, _ in remote_batches(bucket, segment):
         if header.next_offset > stop:
             if header.base_offset < stop:
-                raise CorruptFile(segment.stem, position, f"no batch ends at {stop}, where another segment begins")
+                raise CorruptFile(
+                    segment.stem, position, f"offset {stop}, where the next segment starts, is not at a batch boundary"
+                )
             return Piece(segment, stop, position)
     return Piece(segment, stop, segment.size_bytes)
 
 
 def snapshot_at_end(bucket: Bucket, segment: RemoteSegment) -> list[ProducerEntry]:
-    """Producers as they are behind the segment; none when nobody kept them. Raises as `remote_batches`."""
+    """Return the producer state at the end of the segment; empty if none was stored. Raises what `remote_batches`
+    raises."""
     if not segment.layout.producer_snapshot.length:
         return []
     return parse_snapshot(read_seed(bucket, segment).snapshot, segment.indexes_key)
 
 
-def producers_before(bucket: Bucket, pieces: Sequence[Piece], at: int) -> Producers:
-    """Where piece number *at* begins; none where what lies before it is not there. Raises as `remote_batches`."""
-    earlier = [number for number in range(at) if pieces[number].segment.size_bytes]
-    if not earlier or not _adjoin(pieces[earlier[-1] : at + 1]):
+def producers_before(bucket: Bucket, prefixes: Sequence[Piece], at: int) -> Producers:
+    """Return the producer state at the start of `prefixes[at]`; empty after a gap. Raises what `remote_batches`
+    raises."""
+    earlier = [number for number in range(at) if prefixes[number].segment.size_bytes]
+    if not earlier or not _are_contiguous(prefixes[earlier[-1] : at + 1]):
         return Producers()
     last = earlier[-1]
-    if pieces[last].is_whole:
-        return Producers.from_entries(snapshot_at_end(bucket, pieces[last].segment), 0)
-    producers = producers_before(bucket, pieces, last)
-    return replayed(producers, remote_batches(bucket, pieces[last].segment, pieces[last].size_bytes))
+    if prefixes[last].is_whole:
+        return Producers.from_entries(snapshot_at_end(bucket, prefixes[last].segment), 0)
+    producers = producers_before(bucket, prefixes, last)
+    return replayed(producers, remote_batches(bucket, prefixes[last].segment, prefixes[last].size_bytes))
 
 
-def _adjoin(pieces: Sequence[Piece]) -> bool:
-    return all(before.stop == after.base for before, after in pairwise(pieces))
+def _are_contiguous(prefixes: Sequence[Piece]) -> bool:
+    return all(before.stop == after.base for before, after in pairwise(prefixes))

@@ -1,4 +1,4 @@
-"""What a restore will make: topics, partitions and segments, as every reader of the bucket sees them."""
+"""Plans a restore: its topics, partitions and segments, selected by the same rules as for any read of the bucket."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -23,23 +23,23 @@ from tierd.tiering.verify.coverage import LossEvidence
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PartitionPlan:
-    """A partition over offsets [log_start, log_end)."""
+    """A partition to restore, with offsets [log_start, log_end)."""
 
     source: PartitionId
     source_topic: str
-    """Its name in the bucket's keys."""
+    """The topic name in the bucket's object keys."""
     name: TopicPartition
     log_start: int
     log_end: int
     epochs: tuple[EpochStart, ...]
     pieces: tuple[Piece, ...]
-    """Ascending; those of 0 bytes have no objects."""
+    """In offset order. Empty ones have no objects."""
     source_end: int
-    """Where the bucket's log ends."""
+    """The remote end offset."""
     torn: bool = False
-    """It ends lower than was asked for, because a transaction is open there."""
+    """Whether the end was moved back from the requested point because a transaction is open there."""
     open_from: int | None = None
-    """Where the oldest transaction begins whose end the bucket does not have."""
+    """The first offset of the oldest transaction that is still open at the remote end offset."""
     evidence: LossEvidence = field(default_factory=LossEvidence)
     complete: frozenset[Uuid] = frozenset()
     """The segments whose record count shows that every offset has a record."""
@@ -52,18 +52,18 @@ class PartitionPlan:
 
     @property
     def segments(self) -> tuple[RemoteSegment, ...]:
-        return tuple(one.segment for one in self.pieces)
+        return tuple(prefix.segment for prefix in self.pieces)
 
     @property
     def size_bytes(self) -> int:
-        """Of what comes out of the bucket, as it lies on a disk."""
-        return sum(one.size_bytes + one.segment.indexes_bytes for one in self.pieces)
+        """The disk space needed for its log and index files."""
+        return sum(prefix.size_bytes + prefix.segment.indexes_bytes for prefix in self.pieces)
 
     @property
     def missing(self) -> tuple[tuple[int, int], ...]:
-        """Offsets [start, stop) that no segment has."""
-        ends = (self.log_start, *(one.stop for one in self.pieces))
-        holes = ((end, one.base) for end, one in zip(ends, self.pieces, strict=False) if end < one.base)
+        """The offset ranges [start, stop) that no segment covers."""
+        ends = (self.log_start, *(prefix.stop for prefix in self.pieces))
+        holes = ((end, prefix.base) for end, prefix in zip(ends, self.pieces, strict=False) if end < prefix.base)
         return (*holes, *self.lost_end)
 
     @property
@@ -73,9 +73,9 @@ class PartitionPlan:
         return () if self.is_cut else tuple(after)
 
     def cut_at(self, offset: int, position: int | None, *, torn: bool) -> "PartitionPlan":
-        """Without what lies at or above *offset*, which is at *position* of the segment that it falls into."""
+        """Return the plan truncated before *offset*, which is at byte *position* of its segment."""
         end = max(offset, self.log_start)
-        pieces = [one for one in self.pieces if one.base < end] if offset > self.log_start else []
+        pieces = [item for item in self.pieces if item.base < end] if offset > self.log_start else []
         emptied = None
         if pieces and pieces[-1].stop > end:
             last = pieces.pop()
@@ -84,7 +84,7 @@ class PartitionPlan:
                 pieces.append(Piece(last.segment, end, position))
             else:
                 emptied = Piece(last.segment, end, 0)
-        epochs = tuple(one for one in self.epochs if one.start < end)
+        epochs = tuple(item for item in self.epochs if item.start < end)
         return replace(self, log_end=end, pieces=tuple(pieces), epochs=epochs, torn=torn, emptied=emptied)
 
 
@@ -98,93 +98,96 @@ class TopicPlan:
 class Plan:
     url: str
     by_tierd: bool
-    """Whether a tierd wrote the bucket: then it has the topics' settings."""
+    """Whether tierd wrote the bucket, which then also has the topic settings."""
     topics: tuple[TopicPlan, ...]
     unreadable: tuple[str, ...] = ()
-    """See `Survey`."""
+    """The keys of the metadata objects that failed to parse."""
     without_topic_file: tuple[str, ...] = ()
     """The topics of a bucket written by tierd whose topic file is missing."""
 
     @property
     def partitions(self) -> Iterator[PartitionPlan]:
-        return (one for topic in self.topics for one in topic.partitions)
+        return (partition for topic in self.topics for partition in topic.partitions)
 
     @property
     def size_bytes(self) -> int:
-        return sum(one.size_bytes for one in self.partitions)
+        return sum(partition.size_bytes for partition in self.partitions)
 
     @property
     def ends(self) -> tuple[End, ...]:
         return tuple(
-            End(topic=one.name.topic, partition=one.name.partition, offset=one.log_end) for one in self.partitions
+            End(topic=plan.name.topic, partition=plan.name.partition, offset=plan.log_end) for plan in self.partitions
         )
 
     def ending(self, partitions: Iterable[PartitionPlan]) -> "Plan":
-        """With *partitions* in the place of its own of the same sources."""
-        known = {one.source: one for one in partitions}
-        topics = (replace(one, partitions=tuple(known[two.source] for two in one.partitions)) for one in self.topics)
+        """Return the plan with each partition replaced by the one in *partitions* that has the same source."""
+        by_source = {plan.source: plan for plan in partitions}
+        topics = (replace(old, partitions=tuple(by_source[p.source] for p in old.partitions)) for old in self.topics)
         return replace(self, topics=tuple(topics))
 
 
-def make_plan(survey: Survey, wanted: Sequence[str]) -> Plan:
-    """Of the topics with the names *wanted*, or of all.
+def make_plan(inventory: Survey, wanted: Sequence[str]) -> Plan:
+    """Plan the restore of the *wanted* topics, or of all topics if *wanted* is empty.
 
-    Raises Usage when a topic is not there, StartRefused when none is, WrongBucket, RemoteUnavailable,
+    Raises UsageError for an unknown topic, StartRefused for an empty bucket, WrongBucket, RemoteUnavailable,
     KeyMissing, DiskFull.
     """
-    found = {topic.name: topic for topic in survey.look().values()}
-    url = survey.bucket.url
+    found = {topic.name: topic for topic in inventory.look().values()}
+    url = inventory.bucket.url
     if not found:
-        raise StartRefused(f"{url} holds nothing that can be restored: check --remote")
+        raise StartRefused(f"{url} contains no topic to restore; check --remote")
     for name in wanted:
         if name not in found:
-            raise Usage(f"{url} has no topic {name!r}{_meant(name, found)}")
+            raise Usage(f"{url} has no topic {name!r}{_suggestion(name, found)}")
     chosen = [found[name] for name in sorted(set(wanted) or found)]
     for topic in chosen:
         if not is_topic(topic.name):
-            raise Usage(f"topic {topic.name!r} cannot be restored: no directory can have its name")
-    topics = (TopicPlan(topic=one, partitions=tuple(_partitions(survey, one))) for one in chosen)
-    listed = {key.topic_id for key in list_topic_keys(survey.bucket.store, survey.bucket.keys)}
-    without_file = tuple(one.name for one in chosen if survey.has_owner and one.topic_id not in listed)
-    return Plan(url, survey.has_owner, tuple(topics), survey.unreadable, without_file)
+            raise Usage(f"cannot restore topic {topic.name!r}: it is not a valid Kafka topic name")
+    topics = (TopicPlan(topic=source, partitions=tuple(_partitions(inventory, source))) for source in chosen)
+    listed = {key.topic_id for key in list_topic_keys(inventory.bucket.store, inventory.bucket.keys)}
+    without_file = tuple(source.name for source in chosen if inventory.has_owner and source.topic_id not in listed)
+    return Plan(url, inventory.has_owner, tuple(topics), inventory.unreadable, without_file)
 
 
-def _meant(name: str, found: Mapping[str, ArchivedTopic]) -> str:
+def _suggestion(name: str, found: Mapping[str, ArchivedTopic]) -> str:
     close = get_close_matches(name, found, n=1)
     return f": did you mean {close[0]}?" if close else ""
 
 
-def _partitions(survey: Survey, topic: ArchivedTopic) -> Iterator[PartitionPlan]:
-    for number, shown in enumerate(topic.partitions):
+def _partitions(inventory: Survey, topic: ArchivedTopic) -> Iterator[PartitionPlan]:
+    for number, view in enumerate(topic.partitions):
         part = PartitionId(topic.topic_id, number)
-        rows = survey.catalog.segments(part, CopyState.COPY_FINISHED)
-        segments = tuple(row.remote for row in rows if row.remote.next_base > shown.log_start)
+        rows = inventory.catalog.segments(part, CopyState.COPY_FINISHED)
+        segments = tuple(row.remote for row in rows if row.remote.next_base > view.log_start)
         complete = (row.remote for row in rows if row.has_all_records)
         yield PartitionPlan(
             source=part,
             source_topic=segments[0].topic if segments else topic.name,
             name=TopicPartition(topic.name, number),
-            log_start=shown.log_start,
-            log_end=shown.log_end,
-            epochs=shown.epochs,
-            pieces=tuple(_pieces(survey.bucket, segments)),
-            source_end=shown.log_end,
-            open_from=shown.open_from,
-            evidence=LossEvidence.of(survey.heads.get(part), topic.config),
+            log_start=view.log_start,
+            log_end=view.log_end,
+            epochs=view.epochs,
+            pieces=tuple(_prefixes(inventory.bucket, segments)),
+            source_end=view.log_end,
+            open_from=view.open_from,
+            evidence=LossEvidence.of(inventory.heads.get(part), topic.config),
             complete=frozenset(segment.segment_id for segment in complete),
         )
 
 
-def _pieces(bucket: Bucket, segments: Sequence[RemoteSegment]) -> Iterator[Piece]:
-    """Replicas close their segments at other offsets, and both may be in the bucket, with the same records where they
-    overlap: the later one has them then."""
+def _prefixes(bucket: Bucket, segments: Sequence[RemoteSegment]) -> Iterator[Piece]:
+    """Yield non-overlapping prefixes of *segments*.
+
+    Replicas roll their segments at different offsets, so the bucket may have overlapping segments with identical
+    records. The overlap is taken from the later segment.
+    """
     for before, after in pairwise(segments):
         if after.base >= before.next_base:
             yield whole(before)
             continue
         try:
             yield piece_below(bucket, before, after.base)
-        except (NotFound, CorruptFile):  # whoever fetches it says so
+        except (NotFound, CorruptFile):  # the download will report the error
             yield Piece(before, after.base, before.size_bytes)
     if segments:
         yield whole(segments[-1])

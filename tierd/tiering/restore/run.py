@@ -1,4 +1,4 @@
-"""A restore: segments side by side, partitions one after the other, what an earlier run has made is not made again."""
+"""Runs a restore. Segments are downloaded in parallel, partitions are finished in order, and reruns resume."""
 
 import logging
 import threading
@@ -27,8 +27,8 @@ from tierd.tiering.restore.segment import fetch_segment, is_made
 log = logging.getLogger(__name__)
 
 _NO_BROKER_EPOCH = -1
-_ROOM_BYTES = 64 * 1024 * 1024
-"""For what a plan does not count: checkpoints, directories, blocks that are not full."""
+_SLACK_BYTES = 64 * 1024 * 1024
+"""Allowance for checkpoints, directories and partly filled blocks, which the plan does not count."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,13 +37,13 @@ class Progress:
     segments: int
     bytes_done: int
     bytes: int
-    """Of the logs that this run is to bring."""
+    """The total size of the `.log` files that this run downloads."""
     detail: str
 
 
 @dataclass(frozen=True, slots=True)
-class _Turn:
-    """One segment of a partition, or (None) the partition's end."""
+class _Step:
+    """The download of one segment or, if *base* is None, the end of a partition."""
 
     folder: Folder
     base: int | None
@@ -52,7 +52,7 @@ class _Turn:
 
 @dataclass(slots=True)
 class Restore:
-    """One `run`. The caller holds the lock of *root* and has made it."""
+    """Call `run` once. The caller must have created and locked *root*."""
 
     bucket: Bucket
     disk: Disk
@@ -62,119 +62,129 @@ class Restore:
     threads: int
     report: Callable[[Progress], None]
     beside: Mapping[TopicPartition, int] = field(default_factory=dict)
-    """Ends of partitions that the caller has made."""
+    """The log end offsets of the partitions that the caller generated itself."""
     _todo: list[tuple[Folder, list[int]]] = field(default_factory=list)
     _segments: int = 0
     _bytes: int = 0
     _done: int = 0
-    _came: int = 0
+    _received_bytes: int = 0
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
     def run(self) -> list[Restored]:
-        """Every partition of the plan. Raises KeyMissing, RemoteUnavailable, DiskFull, OSError: another run goes on
-        from there. StartRefused when a partition directory of another topic is in the way."""
-        self._look()
-        restored = [self._finished(folder) for folder in self._folders()]
-        self._checkpoints(restored)
+        """Restore every partition of the plan.
+
+        Raises StartRefused if the target has a directory of another topic with the same name. Raises KeyMissing,
+        RemoteUnavailable, DiskFull or OSError, after which another run can resume.
+        """
+        self._find_remaining_work()
+        restored = [self._finish(folder) for folder in self._folders()]
+        self._write_checkpoints(restored)
         return restored
 
-    def _look(self) -> None:
-        """What is to be done, and whether there is room for it."""
+    def _find_remaining_work(self) -> None:
+        """List the segments that remain to be downloaded, and check the free disk space."""
         needed = 0
-        for one in self.plan.partitions:
-            folder = Folder(self.root, one, self.journal.new_id(one.source.topic_id))
-            there = folder.final.exists()
-            if there and topic_id_of(folder.final) != folder.topic_id:
-                raise StartRefused(f"{folder.final} is of another topic that had this name: restore to another place")
-            missing = [at for at, two in enumerate(one.pieces) if not there and not is_made(folder.path, two)]
+        for plan in self.plan.partitions:
+            folder = Folder(self.root, plan, self.journal.new_id(plan.source.topic_id))
+            is_finished = folder.final.exists()
+            if is_finished and topic_id_of(folder.final) != folder.topic_id:
+                raise StartRefused(
+                    f"{folder.final} belongs to another topic with the same name; restore to another directory"
+                )
+            missing = [
+                at for at, prefix in enumerate(plan.pieces) if not is_finished and not is_made(folder.path, prefix)
+            ]
             self._todo.append((folder, missing))
             self._segments += len(missing)
-            self._bytes += sum(one.segments[at].size_bytes for at in missing)
-            needed += sum(one.segments[at].size_bytes + one.segments[at].indexes_bytes for at in missing)
+            self._bytes += sum(plan.segments[at].size_bytes for at in missing)
+            needed += sum(plan.segments[at].size_bytes + plan.segments[at].indexes_bytes for at in missing)
         free = self.disk.free_bytes(self.root)
-        if needed and needed + _ROOM_BYTES > free:
-            raise DiskFull(f"{self.root} has {free} bytes free, {needed} bytes are to come: make room, or use --topic")
+        if needed and needed + _SLACK_BYTES > free:
+            raise DiskFull(
+                f"not enough space in {self.root}: {needed} bytes are needed and {free} are free; free size_bytes "
+                "space, or restore fewer topics with --topic"
+            )
 
     def _folders(self) -> Iterator[Folder]:
-        """Each once all of its segments have been tried; a few segments are always on their way."""
-        ahead: deque[_Turn] = deque()
+        """Yield each partition once all its downloads have ended, keeping a few downloads queued ahead."""
+        ahead: deque[_Step] = deque()
         with ThreadPoolExecutor(self.threads, "restore") as pool:
             try:
-                for turn in self._turns(pool):
-                    ahead.append(turn)
+                for step in self._steps(pool):
+                    ahead.append(step)
                     if len(ahead) > 2 * self.threads:
-                        yield from self._settle(ahead.popleft())
+                        yield from self._wait_for(ahead.popleft())
                 while ahead:
-                    yield from self._settle(ahead.popleft())
+                    yield from self._wait_for(ahead.popleft())
             finally:
-                for turn in ahead:
-                    if turn.work is not None:
-                        turn.work.cancel()
+                for step in ahead:
+                    if step.work is not None:
+                        step.work.cancel()
 
-    def _turns(self, pool: ThreadPoolExecutor) -> Iterator[_Turn]:
+    def _steps(self, pool: ThreadPoolExecutor) -> Iterator[_Step]:
         for folder, missing in self._todo:
             if not folder.final.exists():
                 self.disk.mkdir(folder.path)
             for at in missing:
-                yield _Turn(folder, folder.plan.pieces[at].base, pool.submit(self._fetch, folder, at))
-            yield _Turn(folder, None, None)
+                yield _Step(folder, folder.plan.pieces[at].base, pool.submit(self._fetch, folder, at))
+            yield _Step(folder, None, None)
 
-    def _settle(self, turn: _Turn) -> Iterable[Folder]:
-        if turn.base is None or turn.work is None:
-            return [turn.folder]
-        failed = turn.work.result()
+    def _wait_for(self, step: _Step) -> Iterable[Folder]:
+        if step.base is None or step.work is None:
+            return [step.folder]
+        failed = step.work.result()
         if failed is not None:
-            turn.folder.failed[turn.base] = failed
+            step.folder.failed[step.base] = failed
         return []
 
     def _fetch(self, folder: Folder, at: int) -> str | None:
-        """Why the bucket does not have it."""
-        came = 0
+        """Download one segment. Return the error text if it is missing or corrupt."""
+        received_bytes = 0
 
-        def count(some: int) -> None:
-            nonlocal came
-            came += some
-            self._tell(folder.plan, some)
+        def count(size_bytes: int) -> None:
+            nonlocal received_bytes
+            received_bytes += size_bytes
+            self._report_progress(folder.plan, size_bytes)
 
         try:
             try:
                 fetch_segment(self.bucket, self.disk, folder.path, folder.plan.pieces, at, count)
-            except CorruptFile as error:  # it may have been damaged on the way
-                log.warning("a segment is fetched once more: %s", error)
-                self._tell(folder.plan, -came)
+            except CorruptFile as error:  # it may have been damaged in transit
+                log.warning("downloading a corrupt segment again: %s", error)
+                self._report_progress(folder.plan, -received_bytes)
                 fetch_segment(self.bucket, self.disk, folder.path, folder.plan.pieces, at, count)
         except (NotFound, CorruptFile) as error:
             return str(error)
-        self._tell(folder.plan, 0, done=1)
+        self._report_progress(folder.plan, 0, done=1)
         return None
 
-    def _tell(self, plan: PartitionPlan, some: int, *, done: int = 0) -> None:
+    def _report_progress(self, plan: PartitionPlan, size_bytes: int, *, done: int = 0) -> None:
         with self._lock:
-            self._came += some
+            self._received_bytes += size_bytes
             self._done += done
-            self.report(Progress(self._done, self._segments, self._came, self._bytes, str(plan.name)))
+            self.report(Progress(self._done, self._segments, self._received_bytes, self._bytes, str(plan.name)))
 
-    def _finished(self, folder: Folder) -> Restored:
+    def _finish(self, folder: Folder) -> Restored:
         if not folder.final.exists():
             folder.finish(self.disk)
         missing = list(find_missing_offsets(folder.final, folder.plan))
         found = folder.result((), missing)
-        return folder.result(self._accepted(folder.plan), missing) if found.lost else found
+        return folder.result(self._accepted_gaps(folder.plan), missing) if found.lost else found
 
-    def _accepted(self, plan: PartitionPlan) -> tuple[Gap, ...]:
+    def _accepted_gaps(self, plan: PartitionPlan) -> tuple[Gap, ...]:
         try:
             stored = read_head(
                 self.bucket.store, self.bucket.keys, plan.source_topic, plan.source.topic_id, plan.name.partition
             )
-        except CorruptFile:  # the survey has said so
+        except CorruptFile:  # already reported by the bucket scan
             return ()
         return () if stored is None else stored.head.gaps
 
-    def _checkpoints(self, restored: list[Restored]) -> None:
-        """With them a broker takes all as a clean stop leaves it, and reads nothing again."""
-        ends = {one.plan.name: one.log_end for one in restored} | dict(self.beside)
+    def _write_checkpoints(self, restored: list[Restored]) -> None:
+        """Write the checkpoints of a clean shutdown, so that a broker starts without log recovery."""
+        ends = {result.plan.name: result.log_end for result in restored} | dict(self.beside)
         starts: dict[TopicPartition, int] = dict.fromkeys(self.beside, 0) | {
-            one.plan.name: one.log_start for one in restored
+            result.plan.name: result.log_start for result in restored
         }
         for name, offsets in (
             (names.LOG_START_CHECKPOINT, starts),
@@ -184,9 +194,9 @@ class Restore:
             publish(self.disk, self.root / name, encode_checkpoint(offsets))
         # Without a record of earlier compaction, a new archive of these logs would report its holes as lost records.
         cleaned = {
-            one.plan.name: max(warning.stop for warning in one.warnings)
-            for one in restored
-            if one.warnings and one.plan.evidence.compacted_below != ALL_OFFSETS
+            result.plan.name: max(warning.stop for warning in result.warnings)
+            for result in restored
+            if result.warnings and result.plan.evidence.compacted_below != ALL_OFFSETS
         }
         if cleaned:
             publish(self.disk, self.root / names.CLEANER_CHECKPOINT, encode_checkpoint(cleaned))

@@ -1,4 +1,4 @@
-"""One segment out of the bucket into the files that it was made of; the `.log` gets its name last. Blocking."""
+"""Downloads and validates a segment, and recreates its local files. The `.log` file is renamed last. Blocking."""
 
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -20,62 +20,66 @@ from tierd.tiering.verify.segment import LogStream, index_files, other_crc, told
 from tierd.tiering.verify.verdicts import Verdict
 
 
-def is_made(folder: Path, piece: Piece) -> bool:
-    """Whether an earlier run has made it: the `.log` has its name after all has been checked and is on the disk."""
-    path = folder / log_file(piece.base)
-    return path.exists() and path.stat().st_size == piece.size_bytes
+def is_made(folder: Path, prefix: Piece) -> bool:
+    """Return whether an earlier run restored the segment. The `.log` is named only when all is validated and
+    durable."""
+    path = folder / log_file(prefix.base)
+    return path.exists() and path.stat().st_size == prefix.size_bytes
 
 
 def fetch_segment(
-    bucket: Bucket, disk: Disk, folder: Path, pieces: Sequence[Piece], at: int, report: Callable[[int], None]
+    bucket: Bucket, disk: Disk, folder: Path, prefixes: Sequence[Piece], at: int, report: Callable[[int], None]
 ) -> None:
-    """Make the files of piece number *at* in *folder*, on the disk when it returns. *report* gets bytes as they come.
+    """Durably create the files of `prefixes[at]` in *folder*. *report* receives the size of each downloaded piece.
 
-    Raises NotFound and CorruptFile when the bucket does not have it whole, KeyMissing, RemoteUnavailable, DiskFull,
-    OSError.
+    Raises NotFound or CorruptFile if the segment is incomplete; KeyMissing, RemoteUnavailable, DiskFull, OSError.
     """
-    piece = pieces[at]
-    segment = piece.segment
+    prefix = prefixes[at]
+    segment = prefix.segment
     if not segment.size_bytes:
-        _put(disk, folder, piece, {Suffix.INDEX: b"", Suffix.TIME_INDEX: b"", Suffix.LOG: b""})
+        _install_files(disk, folder, prefix, {Suffix.INDEX: b"", Suffix.TIME_INDEX: b"", Suffix.LOG: b""})
         return
     manifest, extras = read_manifest(bucket, segment.stem)
-    _compare(segment, manifest)
+    _check_manifest(segment, manifest)
     body = body_of(manifest, bucket.ring, segment.manifest_key)
     raw = bucket.store.get(segment.indexes_key)
     _check_crc(segment.indexes_key, crc32c(raw), segment.indexes_crc, extras.indexes_crc)
     files = index_files(raw, manifest, body, segment.indexes_key)
     stream = LogStream(bucket, segment.stem, body)
     path = folder / (log_file(segment.base) + TMP)
-    findings = check_content(told_of(segment.stem, manifest), _written(disk, path, stream.pieces(), report), files)
-    for found in findings:
-        if found.verdict is Verdict.FAILURE:
-            raise CorruptFile(segment.stem, 0, found.reason)
+    findings = check_content(
+        told_of(segment.stem, manifest), _write_through(disk, path, stream.pieces(), report), files
+    )
+    for finding in findings:
+        if finding.verdict is Verdict.FAILURE:
+            raise CorruptFile(segment.stem, 0, finding.reason)
     _check_crc(stream.key, stream.crc, segment.log_crc, extras.log_crc)
-    if piece.is_whole:
-        _put(disk, folder, piece, _contents(files))
+    if prefix.is_whole:
+        _install_files(disk, folder, prefix, _contents(files))
     else:
-        _put(disk, folder, piece, cut_off(disk, path, piece, files, producers_before(bucket, pieces, at)))
+        _install_files(disk, folder, prefix, cut_off(disk, path, prefix, files, producers_before(bucket, prefixes, at)))
 
 
-def _compare(segment: RemoteSegment, manifest: Manifest) -> None:
+def _check_manifest(segment: RemoteSegment, manifest: Manifest) -> None:
     found = (manifest.segment_id, manifest.base, manifest.next_base, manifest.size_bytes)
     expected = (segment.segment_id, segment.base, segment.next_base, segment.size_bytes)
     if found != expected:
-        raise CorruptFile(segment.manifest_key, 0, f"it speaks of another segment: {found}, not {expected}")
+        raise CorruptFile(
+            segment.manifest_key, 0, f"the manifest describes another segment: found {found}, expected {expected}"
+        )
 
 
-def _check_crc(key: str, found: int, *told: int | None) -> None:
-    """The first that anybody has *told* counts."""
-    expected = next((one for one in told if one is not None), None)
-    if expected is not None and found != expected:
-        raise CorruptFile(key, 0, other_crc(key, found, expected))
+def _check_crc(key: str, actual: int, *recorded: int | None) -> None:
+    """Compare *actual* with the first of the *recorded* checksums that is not None."""
+    expected = next((crc for crc in recorded if crc is not None), None)
+    if expected is not None and actual != expected:
+        raise CorruptFile(key, 0, other_crc(key, actual, expected))
 
 
-def _written(
+def _write_through(
     disk: Disk, path: Path, pieces: Iterator[bytes | bytearray], report: Callable[[int], None]
 ) -> Iterator[bytes | bytearray]:
-    """Each piece once it is in the file; the file is on the disk after the last one."""
+    """Write each piece to *path* and yield it. The file is synced after the last piece."""
     disk.write_new(path, b"")
     file = disk.open(path)
     try:
@@ -91,30 +95,31 @@ def _written(
 
 
 def _contents(files: IndexFiles) -> dict[Suffix, bytes]:
-    found = {Suffix.INDEX: files.offset, Suffix.TIME_INDEX: files.timestamp}
+    contents = {Suffix.INDEX: files.offset, Suffix.TIME_INDEX: files.timestamp}
     if files.transaction:
-        found[Suffix.TXN_INDEX] = files.transaction
-    if files.producer_snapshot:  # plugins of old wrote none
-        found[Suffix.SNAPSHOT] = files.producer_snapshot
-    return found
+        contents[Suffix.TXN_INDEX] = files.transaction
+    if files.producer_snapshot:  # old versions of Aiven's plugin stored none
+        contents[Suffix.SNAPSHOT] = files.producer_snapshot
+    return contents
 
 
-def _put(disk: Disk, folder: Path, piece: Piece, contents: dict[Suffix, bytes]) -> None:
-    """*contents* under their names, then the `.log`, which is there already unless it is one of them."""
-    names = {suffix: _name(piece, suffix) for suffix in (*contents, Suffix.LOG)}
+def _install_files(disk: Disk, folder: Path, prefix: Piece, contents: dict[Suffix, bytes]) -> None:
+    """Write *contents* and rename all files into place, the `.log` last. It already exists unless it is in
+    *contents*."""
+    names = {suffix: _name(prefix, suffix) for suffix in (*contents, Suffix.LOG)}
     for suffix, raw in contents.items():
         disk.write_new(folder / (names[suffix] + TMP), raw)
         disk.fsync_file(folder / (names[suffix] + TMP))
-    if piece.segment.append_ms > 0:  # what retention goes by where records have no time
-        disk.set_mtime(folder / (names[Suffix.LOG] + TMP), piece.segment.append_ms)
+    if prefix.segment.append_ms > 0:  # retention uses the mtime for records without timestamps
+        disk.set_mtime(folder / (names[Suffix.LOG] + TMP), prefix.segment.append_ms)
     for suffix in names:
         if suffix is not Suffix.LOG:
             disk.replace(folder / (names[suffix] + TMP), folder / names[suffix])
-    disk.fsync_dir(folder)  # a log with its name has its indexes, also after a power cut
+    disk.fsync_dir(folder)  # after a power failure, a `.log` with its final name must have its indexes
     disk.replace(folder / (names[Suffix.LOG] + TMP), folder / names[Suffix.LOG])
     disk.fsync_dir(folder)
 
 
-def _name(piece: Piece, suffix: Suffix) -> str:
-    """A snapshot is named by the end."""
-    return segment_file(piece.stop if suffix is Suffix.SNAPSHOT else piece.base, suffix)
+def _name(prefix: Piece, suffix: Suffix) -> str:
+    """A producer snapshot is named after the end offset, and other files after the base offset."""
+    return segment_file(prefix.stop if suffix is Suffix.SNAPSHOT else prefix.base, suffix)

@@ -1,4 +1,4 @@
-"""Asks for readable copies of archived objects: what a restore, or a reader, needs before it can go on."""
+"""`tierd thaw`: requests S3 restores of objects in an archive storage class (Glacier), so that they become readable."""
 
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -12,34 +12,34 @@ from tierd.remote.open import Bucket
 
 _THREADS = 8
 TIERS = ("Standard", "Bulk", "Expedited")
-_TAKES = {
+_DURATIONS = {
     ("GLACIER", "Expedited"): "1 to 5 minutes",
     ("GLACIER", "Standard"): "3 to 5 hours",
     ("GLACIER", "Bulk"): "5 to 12 hours",
     ("DEEP_ARCHIVE", "Expedited"): "up to 12 hours: this class has no Expedited tier, so Standard is used",
     ("DEEP_ARCHIVE", "Standard"): "up to 12 hours",
     ("DEEP_ARCHIVE", "Bulk"): "up to 48 hours",
-    ("INTELLIGENT_TIERING", "Expedited"): "minutes, from the deep archive tier up to 12 hours (as Standard)",
-    ("INTELLIGENT_TIERING", "Standard"): "3 to 5 hours, from the deep archive tier up to 12 hours",
-    ("INTELLIGENT_TIERING", "Bulk"): "5 to 12 hours, from the deep archive tier up to 48 hours",
+    ("INTELLIGENT_TIERING", "Expedited"): "minutes, or up to 12 hours from the deep archive tier (which uses Standard)",
+    ("INTELLIGENT_TIERING", "Standard"): "3 to 5 hours, or up to 12 hours from the deep archive tier",
+    ("INTELLIGENT_TIERING", "Bulk"): "5 to 12 hours, or up to 48 hours from the deep archive tier",
 }
-"""As Amazon says; other servers have their own."""
+"""The durations documented by AWS. Other servers may differ."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Thawed:
-    """What there was to be thawed, by storage class."""
+    """The restore status of the objects in one storage class."""
 
     storage_class: str
     takes: str
     objects: int = 0
     bytes: int = 0
     readable: int = 0
-    """Thawed before, and still so."""
+    """Already restored and not yet expired."""
     under_way: int = 0
-    """Asked for before."""
+    """A restore was requested earlier and is in progress."""
     asked: int = 0
-    """Asked for now; in a dry run: that would be."""
+    """A restore was requested by this run, or would be in a dry run."""
 
     @property
     def ready(self) -> bool:
@@ -47,21 +47,21 @@ class Thawed:
 
 
 def thaw(bucket: Bucket, topics: Sequence[str], *, days: int, tier: str, dry: bool) -> list[Thawed]:
-    """Of all objects of *topics* (of all topics without any). Repeating it asks for nothing twice.
+    """Request a restore of the archived objects of *topics*, or of all topics. No object is requested twice.
 
-    Raises Usage for a store that freezes nothing, RequestRefused, RemoteUnavailable.
+    Raises UsageError if the store has no archive storage classes, RequestRefused, RemoteUnavailable.
     """
     store = freezing(bucket.store)
     if store is None:
-        raise Usage(f"{bucket.url}: nothing there has to be thawed: it is no S3 bucket")
-    done: dict[str, Thawed] = {}
+        raise Usage(f"{bucket.url} is not an S3 bucket, so it has no archived objects to thaw")
+    summaries: dict[str, Thawed] = {}
     with ThreadPoolExecutor(_THREADS, "thaw") as threads:
-        work: Callable[[Cold], tuple[Cold, Thaw]] = partial(_one, store, days, tier, dry)
-        for cold, was in threads.map(work, _wanted(bucket, store, topics)):
-            takes = _TAKES.get((cold.storage_class, tier), "as long as the server says")
-            known = done.get(cold.storage_class, Thawed(storage_class=cold.storage_class, takes=takes))
-            done[cold.storage_class] = _count(known, cold, was)
-    return [done[name] for name in sorted(done)]
+        work: Callable[[Cold], tuple[Cold, Thaw]] = partial(_request_restore, store, days, tier, dry)
+        for cold, state in threads.map(work, _wanted(bucket, store, topics)):
+            takes = _DURATIONS.get((cold.storage_class, tier), "an unknown time, depending on the server")
+            summary = summaries.get(cold.storage_class, Thawed(storage_class=cold.storage_class, takes=takes))
+            summaries[cold.storage_class] = _count(summary, cold, state)
+    return [summaries[name] for name in sorted(summaries)]
 
 
 def _wanted(bucket: Bucket, store: FreezingStore, topics: Sequence[str]) -> Iterator[Cold]:
@@ -72,21 +72,21 @@ def _wanted(bucket: Bucket, store: FreezingStore, topics: Sequence[str]) -> Iter
             yield cold
 
 
-def _one(store: FreezingStore, days: int, tier: str, dry: bool, cold: Cold) -> tuple[Cold, Thaw]:
-    """As it was before it was asked for."""
-    now = store.thawing(cold.key)
-    if now.state is Thaw.FROZEN and not dry:
-        is_deep = now.deep_tier or now.storage_class == "DEEP_ARCHIVE"
-        store.thaw(cold.key, now.storage_class, days, "Standard" if is_deep and tier == "Expedited" else tier)
-    return cold, now.state
+def _request_restore(store: FreezingStore, days: int, tier: str, dry: bool, cold: Cold) -> tuple[Cold, Thaw]:
+    """Request a restore if one is needed, and return the object's previous state."""
+    status = store.thawing(cold.key)
+    if status.state is Thaw.FROZEN and not dry:
+        is_deep = status.deep_tier or status.storage_class == "DEEP_ARCHIVE"
+        store.thaw(cold.key, status.storage_class, days, "Standard" if is_deep and tier == "Expedited" else tier)
+    return cold, status.state
 
 
-def _count(known: Thawed, cold: Cold, was: Thaw) -> Thawed:
+def _count(summary: Thawed, cold: Cold, state: Thaw) -> Thawed:
     return replace(
-        known,
-        objects=known.objects + 1,
-        bytes=known.bytes + cold.size,
-        readable=known.readable + (was is Thaw.READABLE),
-        under_way=known.under_way + (was is Thaw.UNDER_WAY),
-        asked=known.asked + (was is Thaw.FROZEN),
+        summary,
+        objects=summary.objects + 1,
+        bytes=summary.bytes + cold.size,
+        readable=summary.readable + (state is Thaw.READABLE),
+        under_way=summary.under_way + (state is Thaw.UNDER_WAY),
+        asked=summary.asked + (state is Thaw.FROZEN),
     )

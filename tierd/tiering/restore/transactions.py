@@ -1,9 +1,9 @@
-"""Which offsets a cut may have so that every transaction is whole or not there at all, in all partitions. Pure.
+"""Chooses end offsets at which every transaction is either complete or absent in all partitions. No I/O.
 
-A transaction has no name that its partitions share. Its producer's id and epoch are in all of them, and its markers are
-written everywhere before the producer can begin the next one. Where each end raises the epoch, as brokers and clients
-of today have it, that is a name. Else times tell: markers that are nearest to each other are of one transaction, unless
-it began after the other had ended. Of two mistakes the one is made that cuts more.
+The log has no transaction id that is shared between partitions. It has the producer id and epoch, and all markers of a
+transaction are written before the producer can start the next one. If every transaction bumps the epoch, as with
+current brokers and clients, that pair identifies it. Otherwise the markers that are closest in time belong together,
+unless one transaction began after the other ended. In case of doubt, more is cut off rather than less.
 """
 
 from bisect import bisect_left
@@ -17,143 +17,149 @@ from tierd.storage.names import MAX_OFFSET
 Part = TypeVar("Part")
 
 SPREAD_MS = 60_000
-"""Markers of one transaction that are further apart than this are taken for those of two."""
-_AT_ONCE_MS = 5
-"""Markers that are not further apart are of one transaction, whatever the times of records say."""
+"""Markers that are further apart than this belong to different transactions."""
+_SIMULTANEOUS_MS = 5
+"""Markers that are this close belong to the same transaction, regardless of record timestamps."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Transaction:
-    """What one partition has of a transaction: records from offset *first* on."""
+    """The part of a transaction that is in one partition, starting at offset *first*."""
 
     producer_id: int
     epoch: int
-    """In which its records were written."""
+    """The producer epoch of its records."""
     open_ms: int
-    """A record's time when it was open."""
+    """The timestamp of a record that was written while it was open."""
     began_ms: int | None = None
-    """That of its first record, where it was read: the client's clock, or what an application has made of it."""
+    """The timestamp of its first record, if that was read. It comes from the client's clock or the application."""
     first: int
     stop: int | None
-    """The offset after its marker; None: there is none, it hangs or goes on behind the log's end."""
+    """The offset after its marker. None if the transaction is hanging or continues past the end of the log."""
     ended_epoch: int = -1
     ended_ms: int = -1
-    """Of the marker."""
+    """The timestamp of the marker."""
 
     def is_cut_at(self, offset: int) -> bool:
-        """Whether a log that ends at *offset* lacks some or all of it."""
+        """Return whether a log that ends at *offset* lacks all or part of the transaction."""
         return self.stop is None or self.stop > offset
 
 
 def settle(cuts: Mapping[Part, int], logs: Mapping[Part, Sequence[Transaction]]) -> dict[Part, int]:
-    """The highest offsets at or below *cuts* at which no transaction is open, and none is cut in one log and whole in
-    another. *logs* have each transaction of a partition once."""
-    settled = dict(cuts)
-    pinned = {part: _Pinned(own) for part, own in logs.items()}
-    kin = _kin(logs)
+    """Return the highest offsets at or below *cuts* at which no transaction is open, or complete in only some
+    partitions.
+
+    *logs* lists each transaction of a partition once.
+    """
+    result = dict(cuts)
+    open_ranges = {part: _OpenRanges(txns) for part, txns in logs.items()}
+    shared = _group_by_producer_epoch(logs)
     while True:
-        before = dict(settled)
+        before = dict(result)
         for part in logs:
-            settled[part] = pinned[part].below(settled[part])
-        for logs_of_one in kin:
-            _cut_everywhere(settled, logs_of_one)
-        if settled == before:
-            return settled
+            result[part] = open_ranges[part].below(result[part])
+        for by_partition in shared:
+            _cut_everywhere(result, by_partition)
+        if result == before:
+            return result
 
 
-def _stop(one: Transaction) -> int:
-    return MAX_OFFSET if one.stop is None else one.stop
+def _stop(txn: Transaction) -> int:
+    return MAX_OFFSET if txn.stop is None else txn.stop
 
 
-class _Pinned:
-    """The stretches of a log in which some transaction is open all the time."""
+class _OpenRanges:
+    """The offset ranges of a partition in which at least one transaction is open."""
 
-    def __init__(self, own: Iterable[Transaction]) -> None:
+    def __init__(self, txns: Iterable[Transaction]) -> None:
         self._starts: list[int] = []
         self._stops: list[int] = []
-        for one in sorted(own, key=lambda one: one.first):
-            stop = _stop(one)
-            if self._stops and one.first < self._stops[-1]:
+        for txn in sorted(txns, key=lambda txn: txn.first):
+            stop = _stop(txn)
+            if self._stops and txn.first < self._stops[-1]:
                 self._stops[-1] = max(self._stops[-1], stop)
             else:
-                self._starts.append(one.first)
+                self._starts.append(txn.first)
                 self._stops.append(stop)
 
     def below(self, cut: int) -> int:
-        """*cut*, or where the stretch begins that it falls into."""
+        """Return the start of the range that contains *cut*, or else *cut* itself."""
         at = bisect_left(self._starts, cut) - 1
         return self._starts[at] if at >= 0 and cut < self._stops[at] else cut
 
 
-class _Own:
-    """What one log has of one producer epoch."""
+class _EpochTransactions:
+    """The transactions of one producer epoch in one partition."""
 
     def __init__(self, rows: Sequence[Transaction]) -> None:
-        ended = sorted((one for one in rows if one.stop is not None), key=lambda one: (one.ended_ms, one.first))
+        ended = sorted((txn for txn in rows if txn.stop is not None), key=lambda txn: (txn.ended_ms, txn.first))
         self.by_end: dict[int, list[Transaction]] = defaultdict(list)
-        """Those with a marker, by its epoch and in the order of its time."""
-        for one in ended:
-            self.by_end[one.ended_epoch].append(one)
-        self.times = {epoch: [one.ended_ms for one in ended] for epoch, ended in self.by_end.items()}
+        """The ended transactions by marker epoch, sorted by marker time."""
+        for txn in ended:
+            self.by_end[txn.ended_epoch].append(txn)
+        self.times = {epoch: [txn.ended_ms for txn in ended] for epoch, ended in self.by_end.items()}
         self.last = ended[-1] if ended else None
         self._from_end = sorted(rows, key=_stop, reverse=True)
-        self._told = 0
+        self._yielded = 0
 
     def newly_cut(self, cut: int) -> Iterator[Transaction]:
-        """Those that are cut at *cut*, each once: cuts only fall."""
-        while self._told < len(self._from_end) and self._from_end[self._told].is_cut_at(cut):
-            self._told += 1
-            yield self._from_end[self._told - 1]
+        """Yield the transactions cut off by *cut* that no earlier call yielded. Cuts only decrease."""
+        while self._yielded < len(self._from_end) and self._from_end[self._yielded].is_cut_at(cut):
+            self._yielded += 1
+            yield self._from_end[self._yielded - 1]
 
-    def nearest(self, one: Transaction) -> Transaction | None:
-        """By the times of the markers: the one that may be the same."""
-        alike = self.by_end.get(one.ended_epoch, [])
-        if one.ended_epoch != one.epoch:  # the last one of its epoch
+    def nearest(self, txn: Transaction) -> Transaction | None:
+        """Return the transaction that may be the same as *txn* and has the closest marker time."""
+        alike = self.by_end.get(txn.ended_epoch, [])
+        if txn.ended_epoch != txn.epoch:  # the marker bumped the epoch, so there is at most one match
             return alike[0] if alike else None
-        at = bisect_left(self.times.get(one.ended_epoch, []), one.ended_ms)
-        close = [other for other in alike[max(0, at - 1) : at + 1] if _may_be_one(one, other)]
-        return min(close, key=lambda other: abs(other.ended_ms - one.ended_ms), default=None)
+        at = bisect_left(self.times.get(txn.ended_epoch, []), txn.ended_ms)
+        close = [other for other in alike[max(0, at - 1) : at + 1] if _may_be_same(txn, other)]
+        return min(close, key=lambda other: abs(other.ended_ms - txn.ended_ms), default=None)
 
 
-def _kin(logs: Mapping[Part, Sequence[Transaction]]) -> list[dict[Part, _Own]]:
-    """Of each producer epoch that more than one log knows."""
+def _group_by_producer_epoch(logs: Mapping[Part, Sequence[Transaction]]) -> list[dict[Part, _EpochTransactions]]:
+    """Group the transactions by producer epoch, for the epochs that appear in more than one partition."""
     found: dict[tuple[int, int], dict[Part, list[Transaction]]] = defaultdict(lambda: defaultdict(list))
-    for part, own in logs.items():
-        for one in own:
-            found[one.producer_id, one.epoch][part].append(one)
+    for part, txns in logs.items():
+        for txn in txns:
+            found[txn.producer_id, txn.epoch][part].append(txn)
     return [
-        {part: _Own(rows) for part, rows in _trusted(by_part).items()} for by_part in found.values() if len(by_part) > 1
+        {part: _EpochTransactions(rows) for part, rows in _without_skewed_times(by_part).items()}
+        for by_part in found.values()
+        if len(by_part) > 1
     ]
 
 
-def _trusted(logs: dict[Part, list[Transaction]]) -> dict[Part, list[Transaction]]:
-    """Without the times at which transactions began, when some of them can only come from a clock that is ahead."""
-    rows = [one for own in logs.values() for one in own if one.stop is not None and one.began_ms is not None]
-    if all(one.began_ms is None or one.began_ms <= one.ended_ms for one in rows):
+def _without_skewed_times(logs: dict[Part, list[Transaction]]) -> dict[Part, list[Transaction]]:
+    """Discard the start times if any is later than its marker, which shows that the client's clock is ahead."""
+    rows = [txn for txns in logs.values() for txn in txns if txn.stop is not None and txn.began_ms is not None]
+    if all(txn.began_ms is None or txn.began_ms <= txn.ended_ms for txn in rows):
         return logs
-    return {part: [replace(one, began_ms=None) for one in own] for part, own in logs.items()}
+    return {part: [replace(txn, began_ms=None) for txn in txns] for part, txns in logs.items()}
 
 
-def _cut_everywhere(cuts: dict[Part, int], logs: Mapping[Part, _Own]) -> None:
-    """*logs*: of one producer epoch."""
+def _cut_everywhere(cuts: dict[Part, int], logs: Mapping[Part, _EpochTransactions]) -> None:
+    """Lower *cuts* so that a transaction cut off in one partition is cut off in all. *logs* covers one producer
+    epoch."""
     for part, own in logs.items():
-        for one in own.newly_cut(cuts[part]):
+        for txn in own.newly_cut(cuts[part]):
             for other, theirs in logs.items():
-                twin = None if other == part else theirs.last if one.stop is None else theirs.nearest(one)
-                if twin is not None and not twin.is_cut_at(cuts[other]) and _are_one(one, own, twin):
+                twin = None if other == part else theirs.last if txn.stop is None else theirs.nearest(txn)
+                if twin is not None and not twin.is_cut_at(cuts[other]) and _is_same_transaction(txn, own, twin):
                     cuts[other] = min(cuts[other], twin.first)
 
 
-def _are_one(one: Transaction, own: _Own, twin: Transaction) -> bool:
-    """Whether *twin*, what another log has that is most like *one* of the log *own*, is the same."""
-    if one.stop is None:  # behind all that have a marker
-        return twin.ended_ms + SPREAD_MS >= one.open_ms and own.nearest(twin) is None
-    return own.nearest(twin) is one
+def _is_same_transaction(txn: Transaction, own: _EpochTransactions, twin: Transaction) -> bool:
+    """Return whether *twin*, the best match in another partition, is the same transaction as *txn* in *own*."""
+    if txn.stop is None:  # an open transaction follows all that have a marker
+        return twin.ended_ms + SPREAD_MS >= txn.open_ms and own.nearest(twin) is None
+    return own.nearest(twin) is txn
 
 
-def _may_be_one(one: Transaction, other: Transaction) -> bool:
-    earlier, later = (one, other) if one.ended_ms <= other.ended_ms else (other, one)
+def _may_be_same(txn: Transaction, other: Transaction) -> bool:
+    earlier, later = (txn, other) if txn.ended_ms <= other.ended_ms else (other, txn)
     apart_ms = later.ended_ms - earlier.ended_ms
-    if _AT_ONCE_MS < apart_ms <= SPREAD_MS:
+    if _SIMULTANEOUS_MS < apart_ms <= SPREAD_MS:
         return later.began_ms is None or later.began_ms <= earlier.ended_ms
-    return apart_ms <= _AT_ONCE_MS
+    return apart_ms <= _SIMULTANEOUS_MS

@@ -1,4 +1,4 @@
-"""One walk over a segment for a cut: where it falls, and which transactions the segment has a part of."""
+"""Scans one segment for the position of a cut and for the transactions in it."""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
@@ -15,12 +15,12 @@ from tierd.tiering.restore.transactions import Transaction
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Bound:
-    """Where a log is to end, unless a transaction is open there; one of both is given."""
+    """The requested end of a restored log, before open transactions are considered. At most one field is set."""
 
     until_ms: int | None = None
-    """At the first batch whose largest timestamp reaches this."""
+    """End before the first batch whose largest timestamp is at least this."""
     offset: int | None = None
-    """Here, or at the beginning of the batch that holds it."""
+    """End at this offset, or at the start of the batch that contains it."""
 
     def reached_by(self, header: BatchHeader) -> bool:
         if self.offset is not None:
@@ -28,27 +28,27 @@ class Bound:
         return self.until_ms is not None and header.max_timestamp_ms >= self.until_ms
 
     def at(self, header: BatchHeader) -> int:
-        """The cut, when that batch is the first to reach it."""
+        """Return the cut, given the first batch that reaches the target."""
         return header.base_offset if self.offset is None else min(self.offset, header.base_offset)
 
 
 @dataclass(slots=True)
 class Walk:
-    """What a walk has seen."""
+    """Scans one segment for the position of a cut and for the transactions in it."""
 
     bound: Bound
     cut: int | None = None
     places: dict[int, int] = field(default_factory=dict)
-    """Offset -> position, of all where a log may have to end."""
+    """The byte position of each offset at which the log may have to end."""
     ended: list[Transaction] = field(default_factory=list)
     """In log order."""
     open: dict[int, Transaction] = field(default_factory=dict)
-    """By producer; at the end of the walk they are open still."""
+    """The transactions that are still open, by producer id."""
     has_hidden_timestamps: bool = False
     """Whether a batch header lacked the max timestamp of its records."""
 
     def run(self, producers: Iterable[ProducerEntry], batches: Batches) -> "Walk":
-        """*producers*: as they are where *batches* begin. Raises what *batches* raises."""
+        """Scan *batches*, starting from the producer state *producers*. Raises whatever *batches* raises."""
         for entry in producers:
             if entry.txn_first_offset is not None:
                 self.open[entry.producer_id] = Transaction(
@@ -71,8 +71,8 @@ class Walk:
 
     @property
     def transactions(self) -> Mapping[tuple[int, int], Transaction]:
-        """By producer and first offset."""
-        return {(one.producer_id, one.first): one for one in (*self.open.values(), *self.ended)}
+        """All transactions, by producer id and first offset."""
+        return {(txn.producer_id, txn.first): txn for txn in (*self.open.values(), *self.ended)}
 
     def _with_max_timestamp(self, header: BatchHeader, batch: bytes | memoryview) -> BatchHeader:
         """Take the timestamp from the records if the header lacks it, or if the header alone would decide the cut."""
@@ -98,7 +98,7 @@ class Walk:
         try:
             kind, _ = parse_control(next(iter_records(batch, header)))
         except (CorruptFile, StopIteration):
-            return  # as everywhere: nobody knows more of it than that it is there
+            return  # an unreadable control batch ends no transaction, as elsewhere in tierd
         if kind not in (ControlType.ABORT, ControlType.COMMIT) or header.producer_id not in self.open:
             return
         began = self.open.pop(header.producer_id)

@@ -1,4 +1,4 @@
-"""What listing, head, claims and manifests of a partition come to: which segments count, what is missing. Pure."""
+"""Checks a partition's listing, head, claims and manifests for missing objects, gaps and epoch errors. No I/O."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -19,16 +19,16 @@ from tierd.tiering.verify.verdicts import Finding, Verdict
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Seen:
-    """A segment that head or manifest tells of, and the objects that a LIST shows of it."""
+    """A segment that is known from the head or a manifest, with its listed objects."""
 
     name: SegmentName
     stem: str
     row: CatalogSegment
     objects: Mapping[ObjectKind, ObjectInfo]
     entry: HeadEntry | None = None
-    """What the head says; None when it does not name the segment."""
+    """The head's entry, or None if the head does not list the segment."""
     read: tuple[Manifest, SegmentExtras] | None = None
-    """Its manifest, which is read already when the head does not name it."""
+    """The manifest, if it has already been read because the head does not list the segment."""
 
     @property
     def base(self) -> int:
@@ -40,7 +40,7 @@ class Seen:
 
     @property
     def empty(self) -> bool:
-        """A range without records: no object exists."""
+        """Whether this is an offset range without records, which has no objects."""
         return self.entry is not None and self.entry.size_bytes == 0
 
     @property
@@ -49,14 +49,14 @@ class Seen:
         return 0 if self.empty else self.row.records
 
     def missing(self) -> str | None:
-        """The object that is not there."""
-        gone = [kind for kind in ObjectKind if kind not in self.objects]
-        return None if self.empty or not gone else f"{self.stem}{gone[0]} is not there"
+        """Describe the first missing object, or return None if all exist."""
+        absent = [kind for kind in ObjectKind if kind not in self.objects]
+        return None if self.empty or not absent else f"{self.stem}{absent[0]} is missing"
 
 
 @dataclass(frozen=True, slots=True)
 class Unread:
-    """All objects of a segment are there, and its manifest does not parse."""
+    """A segment whose objects all exist but whose manifest fails to parse."""
 
     base: int
     reason: str
@@ -68,11 +68,11 @@ class PartitionFacts:
     topic: str
     head: Head | None = None
     head_problem: str | None = None
-    """Why the head cannot be read."""
+    """The error from parsing the head, if any."""
     segments: tuple[Seen, ...] = ()
     unread: tuple[Unread, ...] = ()
     runs: tuple[RunStart, ...] = field(default=())
-    """Claimed epochs and where each began to append here."""
+    """The claimed epochs, with the first offset that each appended to this partition."""
 
     @property
     def gaps(self) -> tuple[Gap, ...]:
@@ -82,57 +82,63 @@ class PartitionFacts:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Judged:
     counting: tuple[Seen, ...]
-    """Ascending, without overlap, above log start: these are to be looked into."""
+    """The segments to check: in offset order, without overlap, and not entirely below the log start offset."""
     findings: tuple[Finding, ...]
     gaps: tuple[Gap, ...]
     log_start: int | None
     copied_to: int | None
 
 
-def judge(facts: PartitionFacts, committed: Span | None = None) -> Judged:
-    """Which segments count (by the rule of every reader), and what is wrong with them as a whole.
+def judge(listing: PartitionFacts, committed: Span | None = None) -> Judged:
+    """Select the authoritative segments by the same rule as readers, and check them as a sequence.
 
-    *committed*: the offsets that the owner's catalog listed before the bucket was read.
+    *committed* is the offset range that the owner's catalog listed before the bucket was read.
     """
-    head = facts.head
-    seen = {one.row.remote.segment_id: one for one in facts.segments}
-    lineage = Lineage.of(head, facts.runs, (segment_id for segment_id, one in seen.items() if one.missing()))
-    rows = choose([one.row for one in facts.segments], lineage).counting
+    head = listing.head
+    by_id = {segment.row.remote.segment_id: segment for segment in listing.segments}
+    lineage = Lineage.of(head, listing.runs, (segment_id for segment_id, segment in by_id.items() if segment.missing()))
+    rows = choose([segment.row for segment in listing.segments], lineage).counting
     start = head.log_start if head else rows[0].remote.base if rows else None
     if head is None and committed is not None:
         start = committed[0] if start is None else min(start, committed[0])
-    counting = tuple(seen[row.remote.segment_id] for row in rows if start is None or row.remote.next_base > start)
-    told_end = head.copied_to if head else None
-    ends = (told_end, counting[-1].next_base if counting else None, committed[1] if committed else None)
+    segments = tuple(by_id[row.remote.segment_id] for row in rows if start is None or row.remote.next_base > start)
+    head_end = head.copied_to if head else None
+    ends = (head_end, segments[-1].next_base if segments else None, committed[1] if committed else None)
     copied_to = max((end for end in ends if end is not None), default=None)
     findings = (
-        *_missing(counting, start or 0),
-        *_holes(counting, start, copied_to, behind=head is not None),
+        *_check_objects(segments, start or 0),
+        *_check_gaps(segments, start, copied_to, has_head=head is not None),
         *_lost_after(head, copied_to or start or 0),
-        *_epochs(counting),
-        *_unread(facts, counting, start, copied_to),
+        *_check_epochs(segments),
+        *_check_unparsable(listing, segments, start, copied_to),
     )
-    return Judged(counting=counting, findings=findings, gaps=facts.gaps, log_start=start, copied_to=copied_to)
+    return Judged(counting=segments, findings=findings, gaps=listing.gaps, log_start=start, copied_to=copied_to)
 
 
-def _missing(counting: Sequence[Seen], start: int) -> Iterator[Finding]:
-    for one in counting:
-        why = one.missing()
-        if why is not None:
-            yield Finding(Verdict.FAILURE, max(one.base, start), one.next_base, why)
+def _check_objects(segments: Sequence[Seen], start: int) -> Iterator[Finding]:
+    for segment in segments:
+        reason = segment.missing()
+        if reason is not None:
+            yield Finding(Verdict.FAILURE, max(segment.base, start), segment.next_base, reason)
 
 
-def _holes(counting: Sequence[Seen], start: int | None, stop: int | None, *, behind: bool) -> Iterator[Finding]:
-    """Only a head tells of ranges without records. *behind*: one that does not name the segment after a hole yet may
-    have to tell that it is one."""
+def _check_gaps(segments: Sequence[Seen], start: int | None, stop: int | None, *, has_head: bool) -> Iterator[Finding]:
+    """Report offsets that no segment covers.
+
+    Only the head records empty ranges. If it does not list the following segment yet, the range may still turn out to
+    be empty, so it is only a warning.
+    """
     if start is None or stop is None:
         return
     at = start
-    for base, next_base, named in [*((one.base, one.next_base, one.entry is not None) for one in counting), _end(stop)]:
-        if base > at and (named or not behind):
+    for base, next_base, is_in_head in [
+        *((segment.base, segment.next_base, segment.entry is not None) for segment in segments),
+        _end(stop),
+    ]:
+        if base > at and (is_in_head or not has_head):
             yield Finding(Verdict.FAILURE, at, base, "no segment has these offsets")
         elif base > at:
-            reason = "no segment has these offsets; they may be empty: the head is behind what is copied"
+            reason = "no segment has these offsets; they may be an empty range that the head does not record yet"
             yield Finding(Verdict.WARNING, at, base, reason)
         at = max(at, next_base)
 
@@ -142,7 +148,10 @@ def _lost_after(head: Head | None, end: int) -> Iterator[Finding]:
     for start, stop in head.lost if head is not None else ():
         if stop > end:
             yield Finding(
-                Verdict.FAILURE, max(start, end), stop, "the source had lost these offsets before it was copied"
+                Verdict.FAILURE,
+                max(start, end),
+                stop,
+                "these offsets were already missing from the source log when it was copied",
             )
 
 
@@ -150,40 +159,50 @@ def _end(stop: int) -> tuple[int, int, bool]:
     return stop, stop, True
 
 
-def _epochs(counting: Sequence[Seen]) -> Iterator[Finding]:
-    for one in counting:
-        epochs = one.row.remote.epochs
+def _check_epochs(segments: Sequence[Seen]) -> Iterator[Finding]:
+    for segment in segments:
+        epochs = segment.row.remote.epochs
         wrong = any(b.epoch <= a.epoch or b.start < a.start for a, b in pairwise(epochs))
-        if wrong or any(not one.base <= epoch.start < one.next_base for epoch in epochs):
-            yield Finding(Verdict.FAILURE, one.base, one.next_base, f"{one.stem}: its leader epochs are out of order")
-    known = [one for one in counting if one.row.remote.epochs]
+        if wrong or any(not segment.base <= epoch.start < segment.next_base for epoch in epochs):
+            yield Finding(
+                Verdict.FAILURE, segment.base, segment.next_base, f"{segment.stem}: its leader epochs are out of order"
+            )
+    known = [segment for segment in segments if segment.row.remote.epochs]
     for before, after in pairwise(known):
         first, last = after.row.remote.epochs[0].epoch, before.row.remote.epochs[-1].epoch
         if first < last:
-            reason = f"{after.stem}: begins with epoch {first}, though epoch {last} came before it"
+            reason = (
+                f"{after.stem}: the segment starts with leader epoch {first}, but the previous one ends with "
+                f"epoch {last}"
+            )
             yield Finding(Verdict.FAILURE, after.base, after.next_base, reason)
 
 
-def _unread(
-    facts: PartitionFacts, counting: Sequence[Seen], start: int | None, copied_to: int | None
+def _check_unparsable(
+    listing: PartitionFacts, segments: Sequence[Seen], start: int | None, copied_to: int | None
 ) -> Iterator[Finding]:
-    """Manifests that do not parse: grave when nothing else has their offsets."""
-    for one in facts.unread:
-        if start is not None and one.base < start:
+    """Report a corrupt head and corrupt manifests. A manifest is only a warning if another segment covers its
+    offsets."""
+    for segment in listing.unread:
+        if start is not None and segment.base < start:
             continue
-        covered = any(other.base <= one.base < other.next_base for other in counting)
-        later = [other.base for other in counting if other.base > one.base]
-        stop = min(later, default=max(copied_to or 0, one.base + 1))
-        yield Finding(Verdict.WARNING if covered else Verdict.FAILURE, one.base, stop, one.reason)
-    if facts.head_problem is not None:
-        first, last = (counting[0].base, counting[-1].next_base) if counting else (0, 1)
-        reason = f"{facts.head_problem}: log start and accepted gaps are nowhere else"
+        covered = any(other.base <= segment.base < other.next_base for other in segments)
+        later = [other.base for other in segments if other.base > segment.base]
+        stop = min(later, default=max(copied_to or 0, segment.base + 1))
+        yield Finding(Verdict.WARNING if covered else Verdict.FAILURE, segment.base, stop, segment.reason)
+    if listing.head_problem is not None:
+        first, last = (segments[0].base, segments[-1].next_base) if segments else (0, 1)
+        reason = f"{listing.head_problem}; the log start offset and accepted gaps are recorded only in this object"
         yield Finding(Verdict.FAILURE, first, last, reason)
 
 
 def seen_twice(first: Judged, second: Judged) -> tuple[Finding, ...]:
-    """Findings of the second look that the first had, too: what an owner changed between head and LIST is none."""
-    before = {(one.reason, one.start) for one in first.findings} | {(one.reason, one.stop) for one in first.findings}
+    """Return the findings that both checks made. Others come from writes between the GET of the head and the LIST."""
+    before = {(finding.reason, finding.start) for finding in first.findings} | {
+        (finding.reason, finding.stop) for finding in first.findings
+    }
     return tuple(
-        one for one in second.findings if (one.reason, one.start) in before or (one.reason, one.stop) in before
+        finding
+        for finding in second.findings
+        if (finding.reason, finding.start) in before or (finding.reason, finding.stop) in before
     )

@@ -19,11 +19,11 @@ class LocalState:
     committed: Mapping[Place, Span] = field(default_factory=dict)
     """The offsets from the first to the last committed segment that retention has not released."""
 
-    def with_committed_places(self, found: Archives) -> Archives:
+    def with_committed_places(self, listing: Archives) -> Archives:
         """Add the partitions that have no object left in the bucket."""
-        deleted = {topic_id for topic_id, file in found.files.items() if file.deleted_ms is not None}
-        places = {*found.places, *(place for place in self.committed if place.topic_id not in deleted)}
-        return replace(found, places=tuple(sorted(places)))
+        deleted = {topic_id for topic_id, file in listing.files.items() if file.deleted_ms is not None}
+        partitions = {*listing.places, *(key for key in self.committed if key.topic_id not in deleted)}
+        return replace(listing, places=tuple(sorted(partitions)))
 
 
 def read_local_state(catalog: Catalog, *, is_owner: bool) -> LocalState:
@@ -32,6 +32,6 @@ def read_local_state(catalog: Catalog, *, is_owner: bool) -> LocalState:
     for partition in catalog.partitions() if is_owner else ():
         rows = catalog.segments(partition.part, CopyState.COPY_FINISHED)
         if live := [row.remote for row in rows if row.released_ms is None and row.remote.size_bytes]:
-            place = Place(partition.topic, partition.part.topic_id, partition.part.partition)
-            committed[place] = max(live[0].base, partition.log_start or 0), live[-1].next_base
+            key = Place(partition.topic, partition.part.topic_id, partition.part.partition)
+            committed[key] = max(live[0].base, partition.log_start or 0), live[-1].next_base
     return LocalState(catalog.topics(dirty=True), committed)

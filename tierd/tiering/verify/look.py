@@ -1,4 +1,4 @@
-"""Brings the facts of partitions from the bucket: heads, claims, listings, manifests. Blocking, read only."""
+"""Reads the metadata that verification needs: heads, claims, topic files, listings and manifests. Blocking."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -23,7 +23,7 @@ from tierd.tiering.verify.facts import PartitionFacts, Seen, Unread
 
 @dataclass(frozen=True, slots=True, order=True)
 class Place:
-    """A partition, in the order in which they are looked at."""
+    """Identifies a partition. Partitions are verified in the sort order of this class."""
 
     topic: str
     topic_id: Uuid
@@ -39,14 +39,14 @@ class Place:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Archives:
-    """What is known of the whole bucket before any partition is looked at."""
+    """The bucket-level metadata, which is read before any partition is verified."""
 
     archive: Archive | None
     places: tuple[Place, ...]
-    """Ascending; deleted topics are not among them, what is left of them is on its way out."""
+    """Sorted. Deleted topics are excluded, because their remaining objects are pending deletion."""
     claims: tuple[OwnerClaim, ...] = ()
     problems: tuple[str, ...] = field(default=())
-    """Documents that cannot be read, each with its key."""
+    """The errors of the metadata objects that failed to parse. Each includes the object key."""
     files: Mapping[Uuid, TopicFile] = field(default_factory=dict)
     """The topic files, including tombstones."""
     unreadable_topics: frozenset[Uuid] = frozenset()
@@ -81,10 +81,10 @@ def survey(bucket: Bucket) -> Archives:
         else:
             files |= {} if file is None else {key.topic_id: file}
     deleted = {topic_id for topic_id, file in files.items() if file.deleted_ms is not None}
-    places = {one for one in _places(bucket) if one.topic_id not in deleted}
+    partitions = {partition for partition in _list_partitions(bucket) if partition.topic_id not in deleted}
     return Archives(
         archive=archive,
-        places=tuple(sorted(places)),
+        places=tuple(sorted(partitions)),
         claims=tuple(claims),
         problems=tuple(problems),
         files=files,
@@ -92,7 +92,7 @@ def survey(bucket: Bucket) -> Archives:
     )
 
 
-def _places(bucket: Bucket) -> Iterator[Place]:
+def _list_partitions(bucket: Bucket) -> Iterator[Place]:
     store, keys = bucket.store, bucket.keys
     for head in list_heads(store, keys):
         yield Place(head.topic, head.topic_id, head.partition)
@@ -104,40 +104,40 @@ def _places(bucket: Bucket) -> Iterator[Place]:
                 yield Place(*topic, int(number))
 
 
-def read_facts(bucket: Bucket, place: Place, claims: Sequence[OwnerClaim]) -> PartitionFacts:
-    """One look at a partition: its head, one LIST, the manifests of what the head does not name.
+def read_facts(bucket: Bucket, partition_key: Place, claims: Sequence[OwnerClaim]) -> PartitionFacts:
+    """Read a partition's head, list its objects, and read the manifests of the segments that the head lacks.
 
     Raises RemoteUnavailable.
     """
     store, keys = bucket.store, bucket.keys
     head, problem = None, None
     try:
-        stored = read_head(store, keys, place.topic, place.topic_id, place.partition)
+        stored = read_head(store, keys, partition_key.topic, partition_key.topic_id, partition_key.partition)
         head = None if stored is None else stored.head
     except CorruptFile as error:
         problem = str(error)
-    listed = _list(bucket, place)
+    listed = _list(bucket, partition_key)
     entries = {entry.segment_id: entry for entry in head.entries} if head is not None else {}
-    seen, unread = [], []
+    segments, corrupt = [], []
     for name, objects in listed.items():
-        found = _seen(bucket, name, objects, entries.pop(name.segment_id, None))
-        seen += [found] if isinstance(found, Seen) else []
-        unread += [found] if isinstance(found, Unread) else []
-    seen += [_only_named(keys, place, entry) for entry in entries.values()]
-    runs = [(claim.epoch, claim.first_append(place.part)) for claim in claims]
+        found = _describe_segment(bucket, name, objects, entries.pop(name.segment_id, None))
+        segments += [found] if isinstance(found, Seen) else []
+        corrupt += [found] if isinstance(found, Unread) else []
+    segments += [_segment_without_objects(keys, partition_key, entry) for entry in entries.values()]
+    runs = [(claim.epoch, claim.first_append(partition_key.part)) for claim in claims]
     return PartitionFacts(
-        part=place.part,
-        topic=place.topic,
+        part=partition_key.part,
+        topic=partition_key.topic,
         head=head,
         head_problem=problem,
-        segments=tuple(seen),
-        unread=tuple(unread),
+        segments=tuple(segments),
+        unread=tuple(corrupt),
         runs=tuple(RunStart(epoch, first) for epoch, first in runs if first is not None),
     )
 
 
-def _list(bucket: Bucket, place: Place) -> dict[SegmentName, dict[ObjectKind, ObjectInfo]]:
-    folder = bucket.keys.partition_folder(place.topic, place.topic_id, place.partition)
+def _list(bucket: Bucket, partition_key: Place) -> dict[SegmentName, dict[ObjectKind, ObjectInfo]]:
+    folder = bucket.keys.partition_folder(partition_key.topic, partition_key.topic_id, partition_key.partition)
     found: dict[SegmentName, dict[ObjectKind, ObjectInfo]] = {}
     for info in bucket.store.list(folder):
         key = bucket.keys.parse(info.key)
@@ -146,15 +146,17 @@ def _list(bucket: Bucket, place: Place) -> dict[SegmentName, dict[ObjectKind, Ob
     return found
 
 
-def _only_named(keys: Keys, place: Place, entry: HeadEntry) -> Seen:
-    name = SegmentName(place.topic, place.topic_id, place.partition, entry.base, entry.segment_id)
+def _segment_without_objects(keys: Keys, partition_key: Place, entry: HeadEntry) -> Seen:
+    name = SegmentName(
+        partition_key.topic, partition_key.topic_id, partition_key.partition, entry.base, entry.segment_id
+    )
     return Seen(name=name, stem=keys.stem(name), row=named_row(keys, name, entry), objects={}, entry=entry)
 
 
-def _seen(
+def _describe_segment(
     bucket: Bucket, name: SegmentName, objects: Mapping[ObjectKind, ObjectInfo], entry: HeadEntry | None
 ) -> Seen | Unread | None:
-    """None: objects without a manifest that no head names are no segment (on their way, or for the sweep)."""
+    """Return None for incomplete objects that the head does not list. They are an upload in progress, or orphans."""
     stem = bucket.keys.stem(name)
     if entry is not None:
         row = named_row(bucket.keys, name, entry)
@@ -167,8 +169,8 @@ def _seen(
         return None
     except CorruptFile as error:
         return Unread(name.base, str(error))
-    made = entry_of_manifest(manifest, extras)
-    row = replace(named_row(bucket.keys, name, made), owner_epoch=extras.epoch)
+    manifest_entry = entry_of_manifest(manifest, extras)
+    row = replace(named_row(bucket.keys, name, manifest_entry), owner_epoch=extras.epoch)
     return Seen(name=name, stem=stem, row=row, objects=objects, read=(manifest, extras))
 
 
@@ -180,7 +182,7 @@ def read_manifest(bucket: Bucket, stem: str) -> tuple[Manifest, SegmentExtras]:
 
 
 def entry_of_manifest(manifest: Manifest, extras: SegmentExtras) -> HeadEntry:
-    """What a head would say of it."""
+    """Build the head entry that corresponds to a manifest."""
     return HeadEntry(
         base=manifest.base,
         next_base=manifest.next_base,

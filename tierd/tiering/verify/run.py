@@ -1,4 +1,4 @@
-"""One look at a whole bucket: partition by partition, several segments at a time, within a budget, resumable."""
+"""Verifies a bucket one partition at a time, checking segments in parallel. It obeys a budget and can resume."""
 
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence, Set
@@ -20,21 +20,21 @@ from tierd.tiering.verify.standing import Cursor, PartitionReport, Standing
 from tierd.tiering.verify.topic_files import check_topic_files
 from tierd.tiering.verify.verdicts import Finding, Verdict, in_sample, ranges, worst
 
-_KEEP_MS = 5_000
-"""So often the standing is kept while a partition is looked at."""
+_SAVE_INTERVAL_MS = 5_000
+"""The interval at which the checkpoint is saved while a partition is verified."""
 
 
 class NothingThere(StartRefused):
-    """No archive and no segment lies under the URL: it is not the one that was meant."""
+    """The URL has no archive id and no segment, so it is probably wrong."""
 
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """What a run, together with those that it went on from, has found."""
+    """The results of a run, including those of the runs that it resumed."""
 
     standing: Standing
     problems: tuple[str, ...]
-    """Documents of the whole bucket that cannot be read."""
+    """The errors of the bucket-level metadata objects that failed to parse."""
     archive_id: str | None
     warnings: tuple[str, ...] = ()
     """Topic files and heads that are missing or out of date."""
@@ -45,23 +45,23 @@ class Report:
 
     @property
     def verdict(self) -> Verdict:
-        found = worst(one.verdict for one in self.standing.reports)
+        verdict = worst(report.verdict for report in self.standing.reports)
         if self.problems:
             return Verdict.FAILURE
-        return worst((found, Verdict.WARNING)) if self.warnings else found
+        return worst((verdict, Verdict.WARNING)) if self.warnings else verdict
 
 
 @dataclass(frozen=True, slots=True)
 class Progress:
     segments_done: int
     segments: int
-    """Of the partitions that were looked at so far."""
+    """The number of segments in the partitions listed so far."""
     bytes_done: int
     detail: str
 
 
 class Verify:
-    """Blocking; one `run`."""
+    """Blocking. Call `run` once."""
 
     def __init__(
         self,
@@ -75,158 +75,169 @@ class Verify:
         report: Callable[[Progress], None],
         local: LocalState | None = None,
     ) -> None:
-        """*keep* is given each standing that is worth to be kept. The bucket is also compared with *local*."""
+        """*keep* is called to save the checkpoint. The bucket is also compared with *local*."""
         self._local = local or LocalState()
         self._missing_heads: dict[Place, str] = {}
         self._store = CountedStore(bucket.store)
         self._bucket = replace(bucket, store=self._store)
         self._clock = clock
-        self._standing = standing
+        self._checkpoint = standing
         self._spent = Cost(standing.requests, standing.bytes)
         self._budget = budget
         self._threads = threads
-        self._keep = keep
-        self._kept_ms = clock.monotonic_ms()
+        self._save = keep
+        self._saved_ms = clock.monotonic_ms()
         self._report = report
         self._planned = Cost()
         self._admitted = 0
         self._done = self._total = 0
 
     def run(self) -> Report:
-        """Raises NothingThere, RemoteUnavailable; what was found until then is kept."""
-        self._keep(self._standing)  # a file that cannot be written is better known now than in an hour
-        found = survey(self._bucket)
-        found = self._local.with_committed_places(found)
-        if found.archive is None and not found.places and not found.problems:
-            raise NothingThere(f"{self._bucket.url}: no archive and no segment lies there")
+        """Raises EmptyBucket, RemoteUnavailable. The results so far are saved in the checkpoint even then."""
+        self._save(self._checkpoint)  # fail early if the checkpoint cannot be written
+        listing = survey(self._bucket)
+        listing = self._local.with_committed_places(listing)
+        if listing.archive is None and not listing.places and not listing.problems:
+            raise NothingThere(f"{self._bucket.url} contains no tierd archive and no segments; check the URL")
         try:
             with ThreadPoolExecutor(self._threads, "verify", now_urgent, (Urgency.LATER,)) as pool:
-                self._places(found, pool)
+                self._verify_partitions(listing, pool)
         finally:
-            self._keep_now()
-        archive_id = None if found.archive is None else str(found.archive.archive_id)
+            self._save_checkpoint()
+        archive_id = None if listing.archive is None else str(listing.archive.archive_id)
         return Report(
-            self._standing,
-            found.problems,
+            self._checkpoint,
+            listing.problems,
             archive_id,
-            (*check_topic_files(self._bucket.keys, found, self._local.unwritten), *self._missing_heads.values()),
+            (*check_topic_files(self._bucket.keys, listing, self._local.unwritten), *self._missing_heads.values()),
         )
 
-    def _places(self, found: Archives, pool: ThreadPoolExecutor) -> None:
-        cursor = self._standing.cursor
+    def _verify_partitions(self, listing: Archives, pool: ThreadPoolExecutor) -> None:
+        cursor = self._checkpoint.cursor
         at = None if cursor is None else Place(cursor.topic, cursor.topic_id, cursor.partition)
-        for place in found.places:
-            if at is not None and place < at:
+        for partition_key in listing.places:
+            if at is not None and partition_key < at:
                 continue
             if self._admitted and not self._budget.allows(self._store.cost.plus(Cost(1))):
-                self._stop_at(place, 0)
+                self._set_cursor(partition_key, 0)
                 return
-            if not self._place(found, place, pool, cursor if place == at else None):
+            if not self._verify_partition(listing, partition_key, pool, cursor if partition_key == at else None):
                 return
-        self._ensure_sample(found, pool)
-        self._standing = replace(self._standing, cursor=None)
+        self._ensure_sample(listing, pool)
+        self._checkpoint = replace(self._checkpoint, cursor=None)
 
-    def _ensure_sample(self, found: Archives, pool: ThreadPoolExecutor) -> None:
-        """Check one segment if the sample selected none. Each turn takes another partition or segment."""
-        reports = self._standing.reports
-        if self._standing.percent >= 100 or any(one.looked_into for one in reports):
+    def _ensure_sample(self, listing: Archives, pool: ThreadPoolExecutor) -> None:
+        """Check one segment if the sample selected none. Successive passes choose different partitions or segments."""
+        reports = self._checkpoint.reports
+        if self._checkpoint.percent >= 100 or any(report.looked_into for report in reports):
             return
-        places = sorted({_place_of(one) for one in reports if one.segments} & set(found.places))
+        places = sorted({_key_of(report) for report in reports if report.segments} & set(listing.places))
         for number in range(len(places)):
-            turn, first = divmod(self._standing.turn, len(places))
-            self._place(found, places[(first + number) % len(places)], pool, None, forced_turn=turn)
+            turn, first = divmod(self._checkpoint.turn, len(places))
+            self._verify_partition(listing, places[(first + number) % len(places)], pool, None, forced_turn=turn)
             if self._admitted:
                 return
 
-    def _stop_at(self, place: Place, offset: int, findings: Sequence[Finding] = (), looked_into: int = 0) -> None:
-        self._standing = replace(
-            self._standing,
+    def _set_cursor(
+        self, partition_key: Place, offset: int, findings: Sequence[Finding] = (), looked_into: int = 0
+    ) -> None:
+        self._checkpoint = replace(
+            self._checkpoint,
             cursor=Cursor(
-                topic=place.topic,
-                topic_id=place.topic_id,
-                partition=place.partition,
+                topic=partition_key.topic,
+                topic_id=partition_key.topic_id,
+                partition=partition_key.partition,
                 offset=offset,
                 looked_into=looked_into,
                 findings=tuple(findings),
             ),
         )
 
-    # --- one partition -----------------------------------------------------------------------------------------------
-    def _place(
+    def _verify_partition(
         self,
-        found: Archives,
-        place: Place,
+        listing: Archives,
+        partition_key: Place,
         pool: ThreadPoolExecutor,
         cursor: Cursor | None,
         forced_turn: int | None = None,
     ) -> bool:
-        """False when the budget ended in it. With *forced_turn*, one segment is checked instead of the sample."""
-        facts = read_facts(self._bucket, place, found.claims)
-        judged = judge(facts, self._local.committed.get(place))
-        if found.archive is not None and judged.counting and facts.head is None and facts.head_problem is None:
-            key = self._bucket.keys.head(place.topic, place.topic_id, place.partition)
-            self._missing_heads[place] = f"{place}: {key} is missing; a loss at either end of the log may go unnoticed"
-        file = found.files.get(place.topic_id)
-        evidence = LossEvidence.of(facts.head, {} if file is None else file.config)
+        """Verify one partition; return False if the budget ran out. With *forced_turn*, check one segment, not a
+        sample."""
+        partition = read_facts(self._bucket, partition_key, listing.claims)
+        check = judge(partition, self._local.committed.get(partition_key))
+        if listing.archive is not None and check.counting and partition.head is None and partition.head_problem is None:
+            key = self._bucket.keys.head(partition_key.topic, partition_key.topic_id, partition_key.partition)
+            self._missing_heads[partition_key] = (
+                f"{partition_key}: {key} is missing; a loss at either end of the log may go unnoticed"
+            )
+        file = listing.files.get(partition_key.topic_id)
+        evidence = LossEvidence.of(partition.head, {} if file is None else file.config)
         self._planned = self._store.cost
         offset = cursor.offset if cursor else 0
         findings = list(cursor.findings) if cursor else []
         looked_into = cursor.looked_into if cursor else 0
-        todo = [one for one in judged.counting if one.base >= offset]
+        todo = [item for item in check.counting if item.base >= offset]
         self._total += len(todo)
-        self._stop_at(place, offset, findings, looked_into)
-        whole = True
-        for seen, result in self._each(
-            pool, todo, self._sample(todo, forced_turn), evidence, crc_expected=found.archive is not None
+        self._set_cursor(partition_key, offset, findings, looked_into)
+        is_complete = True
+        for segment, result in self._check_segments(
+            pool, todo, self._sample(todo, forced_turn), evidence, crc_expected=listing.archive is not None
         ):
             if result is None:
-                whole = False
+                is_complete = False
                 break
-            findings += result.found
-            looked_into += result.looked
-            offset = seen.next_base
-            self._stop_at(place, offset, findings, looked_into)
-            self._told(place)
-        report = self._judged(found, place, judged, findings, looked_into, offset if not whole else None)
-        others = tuple(one for one in self._standing.reports if _place_of(one) != place)
-        reports = (*others, report)
-        self._standing = replace(
-            self._standing, reports=reports if forced_turn is None else tuple(sorted(reports, key=_place_of))
+            findings += result.findings
+            looked_into += result.checked
+            offset = segment.next_base
+            self._set_cursor(partition_key, offset, findings, looked_into)
+            self._record_progress(partition_key)
+        report = self._build_report(
+            listing, partition_key, check, findings, looked_into, offset if not is_complete else None
         )
-        return whole
+        others = tuple(item for item in self._checkpoint.reports if _key_of(item) != partition_key)
+        reports = (*others, report)
+        self._checkpoint = replace(
+            self._checkpoint, reports=reports if forced_turn is None else tuple(sorted(reports, key=_key_of))
+        )
+        return is_complete
 
-    def _judged(
+    def _build_report(
         self,
-        found: Archives,
-        place: Place,
-        judged: Judged,
+        listing: Archives,
+        partition_key: Place,
+        check: Judged,
         findings: Sequence[Finding],
         looked_into: int,
         below: int | None,
     ) -> PartitionReport:
-        """What is wrong is looked at once more, for an owner may have been at work."""
-        structure = judged.findings
-        if any(one.verdict is Verdict.FAILURE for one in (*structure, *findings)):
-            again = judge(read_facts(self._bucket, place, found.claims), self._local.committed.get(place))
-            structure = seen_twice(judged, again)
-            still = {one.name.segment_id for one in again.counting}
-            findings = [one for one in findings if one.segment_id in still]
-            judged = again
-        looked = [(one.base, one.next_base) for one in judged.counting if below is None or one.next_base <= below]
-        start = judged.log_start or 0
-        looked = [(max(first, start), stop) for first, stop in looked]
+        """Build the partition's report. Failures are confirmed by a second listing, because a writer may have been
+        active."""
+        structure = check.findings
+        if any(item.verdict is Verdict.FAILURE for item in (*structure, *findings)):
+            recheck = judge(
+                read_facts(self._bucket, partition_key, listing.claims), self._local.committed.get(partition_key)
+            )
+            structure = seen_twice(check, recheck)
+            remaining_ids = {item.name.segment_id for item in recheck.counting}
+            findings = [item for item in findings if item.segment_id in remaining_ids]
+            check = recheck
+        checked_ranges = [
+            (item.base, item.next_base) for item in check.counting if below is None or item.next_base <= below
+        ]
+        start = check.log_start or 0
+        checked_ranges = [(max(first, start), stop) for first, stop in checked_ranges]
         return PartitionReport(
-            topic=place.topic,
-            topic_id=place.topic_id,
-            partition=place.partition,
-            log_start=judged.log_start,
-            copied_to=judged.copied_to,
-            segments=len(judged.counting),
+            topic=partition_key.topic,
+            topic_id=partition_key.topic_id,
+            partition=partition_key.partition,
+            log_start=check.log_start,
+            copied_to=check.copied_to,
+            segments=len(check.counting),
             looked_into=looked_into,
-            ranges=tuple(ranges(looked, [*structure, *findings], judged.gaps)),
+            ranges=tuple(ranges(checked_ranges, [*structure, *findings], check.gaps)),
         )
 
-    def _each(
+    def _check_segments(
         self,
         pool: ThreadPoolExecutor,
         todo: Sequence[Seen],
@@ -234,47 +245,52 @@ class Verify:
         evidence: LossEvidence,
         *,
         crc_expected: bool,
-    ) -> Iterator[tuple[Seen, "_Looked | None"]]:
-        """Results in order, a few segments ahead; None for the first that the budget does not allow."""
-        deep = self._standing.deep
+    ) -> Iterator[tuple[Seen, "_SegmentResult | None"]]:
+        """Yield results in order, checking a few segments ahead. The first segment over the budget yields None."""
+        deep = self._checkpoint.deep
         ahead: deque[tuple[Seen, Future[list[Finding]] | None]] = deque()
 
-        def take() -> tuple[Seen, _Looked]:
-            seen, work = ahead.popleft()
-            return seen, _Looked(check_count(seen, evidence), 0) if work is None else _Looked(work.result(), 1)
+        def take() -> tuple[Seen, _SegmentResult]:
+            segment, work = ahead.popleft()
+            return segment, _SegmentResult(check_count(segment, evidence), 0) if work is None else _SegmentResult(
+                work.result(), 1
+            )
 
         try:
-            for seen in todo:
-                if seen.name.segment_id not in sample:
-                    ahead.append((seen, None))
-                elif self._admit(cost_of(seen, deep=deep)):
+            for segment in todo:
+                if segment.name.segment_id not in sample:
+                    ahead.append((segment, None))
+                elif self._admit(cost_of(segment, deep=deep)):
                     work = pool.submit(
-                        check_segment, self._bucket, seen, deep=deep, crc_expected=crc_expected, evidence=evidence
+                        check_segment, self._bucket, segment, deep=deep, crc_expected=crc_expected, evidence=evidence
                     )
-                    ahead.append((seen, work))
+                    ahead.append((segment, work))
                 else:
                     while ahead:
                         yield take()
-                    yield seen, None
+                    yield segment, None
                     return
                 if len(ahead) > 2 * self._threads:
                     yield take()
             while ahead:
                 yield take()
         finally:
-            for _, begun in ahead:
-                if begun is not None:
-                    begun.cancel()
+            for _, future in ahead:
+                if future is not None:
+                    future.cancel()
 
     def _sample(self, segments: Sequence[Seen], forced_turn: int | None) -> Set[Uuid]:
         """The ids of the segments whose objects are to be checked."""
-        ids = [seen.name.segment_id for seen in segments if not seen.empty and seen.missing() is None]
+        ids = [segment.name.segment_id for segment in segments if not segment.empty and segment.missing() is None]
         if forced_turn is not None:
             return {ids[forced_turn % len(ids)]} if ids else set()
-        return {segment_id for segment_id in ids if in_sample(segment_id, self._standing.percent, self._standing.turn)}
+        return {
+            segment_id for segment_id in ids if in_sample(segment_id, self._checkpoint.percent, self._checkpoint.turn)
+        }
 
     def _admit(self, cost: Cost) -> bool:
-        """The first one always is: so every run gets further."""
+        """Reserve *cost* if the budget allows it. The first segment is always admitted, so that every run
+        progresses."""
         planned = self._planned.plus(cost)
         if self._admitted and not self._budget.allows(planned):
             return False
@@ -282,25 +298,24 @@ class Verify:
         self._admitted += 1
         return True
 
-    # --- on the way --------------------------------------------------------------------------------------------------
-    def _told(self, place: Place) -> None:
+    def _record_progress(self, partition_key: Place) -> None:
         self._done += 1
-        self._report(Progress(self._done, self._total, self._store.cost.bytes, str(place)))
-        if self._clock.monotonic_ms() - self._kept_ms >= _KEEP_MS:
-            self._keep_now()
+        self._report(Progress(self._done, self._total, self._store.cost.bytes, str(partition_key)))
+        if self._clock.monotonic_ms() - self._saved_ms >= _SAVE_INTERVAL_MS:
+            self._save_checkpoint()
 
-    def _keep_now(self) -> None:
+    def _save_checkpoint(self) -> None:
         cost = self._spent.plus(self._store.cost)
-        self._standing = replace(self._standing, requests=cost.requests, bytes=cost.bytes)
-        self._keep(self._standing)
-        self._kept_ms = self._clock.monotonic_ms()
+        self._checkpoint = replace(self._checkpoint, requests=cost.requests, bytes=cost.bytes)
+        self._save(self._checkpoint)
+        self._saved_ms = self._clock.monotonic_ms()
 
 
 @dataclass(frozen=True, slots=True)
-class _Looked:
-    found: list[Finding]
-    looked: int
+class _SegmentResult:
+    findings: list[Finding]
+    checked: int
 
 
-def _place_of(report: PartitionReport) -> Place:
+def _key_of(report: PartitionReport) -> Place:
     return Place(report.topic, report.topic_id, report.partition)

@@ -1,4 +1,4 @@
-"""Looks into one segment: its manifest, and what the bucket says of its objects or (deep) all their bytes. Blocking."""
+"""Checks one segment: its manifest and object metadata or, with `--deep`, all of its bytes. Blocking."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -22,74 +22,74 @@ from tierd.tiering.verify.spending import Cost
 from tierd.tiering.verify.verdicts import Finding, Verdict
 
 RANGE_BYTES = 8 * 1024 * 1024
-"""One GET of a deep look."""
-_SHALLOW = 3
-"""Requests: the manifest, a HEAD of each of the others."""
+"""The size of one GET in a deep check."""
+_SHALLOW_REQUESTS = 3
+"""A shallow check makes one GET for the manifest and one HEAD for each of the other two objects."""
 
 
-def cost_of(seen: Seen, *, deep: bool) -> Cost:
-    """What `check_segment` will ask for, when nothing is wrong."""
-    sizes = {kind: info.size for kind, info in seen.objects.items()}
+def cost_of(segment: Seen, *, deep: bool) -> Cost:
+    """Return the requests and bytes that `check_segment` needs for an intact segment."""
+    sizes = {kind: info.size for kind, info in segment.objects.items()}
     if not deep:
-        cost = Cost(_SHALLOW, sizes.get(ObjectKind.MANIFEST, 0))
-        return cost.plus(Cost(1, seen.row.remote.layout.timestamp.length)) if _lacks_records(seen) else cost
+        cost = Cost(_SHALLOW_REQUESTS, sizes.get(ObjectKind.MANIFEST, 0))
+        return cost.plus(Cost(1, segment.row.remote.layout.timestamp.length)) if _lacks_records(segment) else cost
     log_bytes = sizes.get(ObjectKind.LOG, 0)
     return Cost(2 + -(-log_bytes // RANGE_BYTES), sum(sizes.values()))
 
 
 def check_segment(
-    bucket: Bucket, seen: Seen, *, deep: bool, crc_expected: bool, evidence: LossEvidence | None = None
+    bucket: Bucket, segment: Seen, *, deep: bool, crc_expected: bool, evidence: LossEvidence | None = None
 ) -> list[Finding]:
-    """*seen* has all its objects in the listing. *crc_expected*: tierd wrote it, so its CRC-32Cs should be known.
+    """Check a segment whose objects are all listed. *crc_expected* means that tierd wrote it and recorded its CRC-32Cs.
 
     Missing offsets are reported only with *evidence*. Raises RemoteUnavailable.
     """
     try:
-        manifest, extras = seen.read or read_manifest(bucket, seen.stem)
+        manifest, extras = segment.read or read_manifest(bucket, segment.stem)
     except ObjectArchived as error:
-        return [_not_checked(seen, error), *check_count(seen, evidence)]
+        return [_not_checked(segment, error), *check_count(segment, evidence)]
     except (NotFound, CorruptFile) as error:
-        return [_of(seen, Verdict.FAILURE, str(error))]
-    findings = compare(seen, manifest)
+        return [_finding(segment, Verdict.FAILURE, str(error))]
+    findings = compare(segment, manifest)
     if findings:
-        return findings  # of which of them the objects are nobody can tell
-    told = told_crcs(seen, extras)
-    if crc_expected and None in (told.log, told.indexes):
-        findings.append(_of(seen, Verdict.WARNING, "the CRC-32C of the uploaded objects is not recorded"))
+        return findings  # it is unknown which description the objects should match
+    crcs = told_crcs(segment, extras)
+    if crc_expected and None in (crcs.log, crcs.indexes):
+        findings.append(_finding(segment, Verdict.WARNING, "the CRC-32C of the uploaded objects is not recorded"))
     if not deep:
-        findings += _stated(bucket, seen, told)
-        proven = evidence is not None and _lacks_records(seen) and _index_proves_loss(bucket, seen, manifest)
-        return findings + check_count(seen, evidence, index_proves_loss=proven)
-    found, coverage = _content(bucket, seen, manifest, told)
+        findings += _check_object_checksums(bucket, segment, crcs)
+        proven = evidence is not None and _lacks_records(segment) and _index_proves_loss(bucket, segment, manifest)
+        return findings + check_count(segment, evidence, index_proves_loss=proven)
+    found, coverage = _check_bytes(bucket, segment, manifest, crcs)
     if _has_failure(found):
-        found, coverage = _content(bucket, seen, manifest, told)  # it may have been damaged on the way
+        found, coverage = _check_bytes(bucket, segment, manifest, crcs)  # it may have been damaged in transit
     if evidence is None or _has_failure(found) or coverage is None:
-        return findings + found + check_count(seen, evidence)
-    return findings + found + judge_coverage(coverage, evidence, seen.name.segment_id)
+        return findings + found + check_count(segment, evidence)
+    return findings + found + judge_coverage(coverage, evidence, segment.name.segment_id)
 
 
-def check_count(seen: Seen, evidence: LossEvidence | None, *, index_proves_loss: bool = False) -> list[Finding]:
+def check_count(segment: Seen, evidence: LossEvidence | None, *, index_proves_loss: bool = False) -> list[Finding]:
     """Report missing offsets from the recorded number of records. This needs no request."""
     if evidence is None:
         return []
-    span = (seen.base, seen.next_base)
-    return judge_count(span, seen.records, evidence, seen.name.segment_id, index_proves_loss=index_proves_loss)
+    span = (segment.base, segment.next_base)
+    return judge_count(span, segment.records, evidence, segment.name.segment_id, index_proves_loss=index_proves_loss)
 
 
-def _lacks_records(seen: Seen) -> bool:
-    return seen.records is not None and seen.records < seen.next_base - seen.base
+def _lacks_records(segment: Seen) -> bool:
+    return segment.records is not None and segment.records < segment.next_base - segment.base
 
 
-def _index_proves_loss(bucket: Bucket, seen: Seen, manifest: Manifest) -> bool:
+def _index_proves_loss(bucket: Bucket, segment: Seen, manifest: Manifest) -> bool:
     """Whether the time index ends with a later timestamp than any batch has, as after a truncation of the source.
 
     The index is the source's file, whereas the copier took the manifest's timestamp from the batches.
     """
-    key, part = seen.stem + ObjectKind.INDEXES, manifest.layout.timestamp
+    key, part = segment.stem + ObjectKind.INDEXES, manifest.layout.timestamp
     if not part.length or manifest.largest_timestamp_ms is None:
         return False
     try:
-        transform = body_of(manifest, bucket.ring, seen.stem + ObjectKind.MANIFEST).transform
+        transform = body_of(manifest, bucket.ring, segment.stem + ObjectKind.MANIFEST).transform
         raw = transform.restore_index(bucket.store.get(key, part.start, part.stop), key, part.start)
         last = TimeEntries.from_bytes(raw, manifest.base, key, manifest.next_base).last
     except (KeyMissing, NotFound, RequestRefused, CorruptFile):
@@ -98,28 +98,38 @@ def _index_proves_loss(bucket: Bucket, seen: Seen, manifest: Manifest) -> bool:
 
 
 def _has_failure(findings: list[Finding]) -> bool:
-    return any(one.verdict is Verdict.FAILURE for one in findings)
+    return any(finding.verdict is Verdict.FAILURE for finding in findings)
 
 
-def _not_checked(seen: Seen, error: Exception) -> Finding:
-    return _of(seen, Verdict.WARNING, f"not checked: {error}")
+def _not_checked(segment: Seen, error: Exception) -> Finding:
+    return _finding(segment, Verdict.WARNING, f"not checked: {error}")
 
 
-def compare(seen: Seen, manifest: Manifest) -> list[Finding]:
-    """Key, listing and head against the manifest."""
-    name, remote = seen.name, seen.row.remote
-    own = (manifest.topic_id, manifest.partition, manifest.base, manifest.segment_id)
-    if own != (name.topic_id, name.partition, name.base, name.segment_id):
-        return [_of(seen, Verdict.FAILURE, f"{seen.stem}: its manifest is that of another segment")]
+def compare(segment: Seen, manifest: Manifest) -> list[Finding]:
+    """Compare the object keys, listed sizes and head entry with the manifest."""
+    name, remote = segment.name, segment.row.remote
+    identity = (manifest.topic_id, manifest.partition, manifest.base, manifest.segment_id)
+    if identity != (name.topic_id, name.partition, name.base, name.segment_id):
+        return [_finding(segment, Verdict.FAILURE, f"{segment.stem}: the manifest describes another segment")]
     if (manifest.next_base, manifest.size_bytes) != (remote.next_base, remote.size_bytes):
-        what = f"offsets to {manifest.next_base - 1} in {manifest.size_bytes} bytes"
-        head = f"offsets to {remote.next_base - 1} in {remote.size_bytes} bytes"
-        return [_of(seen, Verdict.FAILURE, f"{seen.stem}: its manifest says {what}, the head says {head}")]
+        in_manifest = f"last offset {manifest.next_base - 1} and {manifest.size_bytes} bytes"
+        in_head = f"last offset {remote.next_base - 1} and {remote.size_bytes} bytes"
+        return [
+            _finding(
+                segment,
+                Verdict.FAILURE,
+                f"{segment.stem}: the manifest records {in_manifest}, but the head records {in_head}",
+            )
+        ]
     sizes = {ObjectKind.LOG: manifest.chunks.stored_bytes, ObjectKind.INDEXES: manifest.layout.size_bytes}
     return [
-        _of(seen, Verdict.FAILURE, f"{seen.stem}{kind} has {seen.objects[kind].size} bytes, its manifest says {size}")
+        _finding(
+            segment,
+            Verdict.FAILURE,
+            f"{segment.stem}{kind} has {segment.objects[kind].size} bytes, but the manifest records {size}",
+        )
         for kind, size in sizes.items()
-        if seen.objects[kind].size != size
+        if segment.objects[kind].size != size
     ]
 
 
@@ -132,66 +142,68 @@ class _Crcs:
         return self.log if kind is ObjectKind.LOG else self.indexes
 
 
-def told_crcs(seen: Seen, extras: SegmentExtras) -> _Crcs:
-    """By the head, else by the manifest's user metadata."""
-    entry = seen.entry
+def told_crcs(segment: Seen, extras: SegmentExtras) -> _Crcs:
+    """Return the CRCs from the head or, failing that, from the manifest's user metadata."""
+    entry = segment.entry
     log_crc, indexes_crc = (entry.log_crc, entry.indexes_crc) if entry is not None else (None, None)
     return _Crcs(
         extras.log_crc if log_crc is None else log_crc, extras.indexes_crc if indexes_crc is None else indexes_crc
     )
 
 
-def _stated(bucket: Bucket, seen: Seen, told: _Crcs) -> list[Finding]:
-    """What the bucket says of its objects without sending them."""
+def _check_object_checksums(bucket: Bucket, segment: Seen, crcs: _Crcs) -> list[Finding]:
+    """Compare the checksums from HEAD requests with the recorded ones."""
     found = []
     for kind in (ObjectKind.LOG, ObjectKind.INDEXES):
-        key = seen.stem + kind
+        key = segment.stem + kind
         try:
             info = bucket.store.head(key)
         except NotFound as error:
-            found.append(_of(seen, Verdict.FAILURE, str(error)))
+            found.append(_finding(segment, Verdict.FAILURE, str(error)))
             continue
-        expected = told.of(kind)
+        expected = crcs.of(kind)
         if None not in (info.crc32c, expected) and info.crc32c != expected:
-            found.append(_of(seen, Verdict.FAILURE, other_crc(key, info.crc32c or 0, expected or 0)))
+            found.append(_finding(segment, Verdict.FAILURE, other_crc(key, info.crc32c or 0, expected or 0)))
     return found
 
 
-def _content(bucket: Bucket, seen: Seen, manifest: Manifest, told: _Crcs) -> tuple[list[Finding], Coverage | None]:
+def _check_bytes(
+    bucket: Bucket, segment: Seen, manifest: Manifest, crcs: _Crcs
+) -> tuple[list[Finding], Coverage | None]:
     """Check every byte of both objects. The coverage is None if the log could not be read."""
     findings: list[Finding] = []
     coverage = Coverage(manifest.base, manifest.next_base)
     try:
-        body = body_of(manifest, bucket.ring, seen.stem + ObjectKind.MANIFEST)
-        stream = LogStream(bucket, seen.stem, body)
-        files = _indexes(bucket, seen, manifest, body, told, findings)
-        findings += check_content(told_of(seen.stem, manifest), stream.pieces(), files, coverage)
+        body = body_of(manifest, bucket.ring, segment.stem + ObjectKind.MANIFEST)
+        stream = LogStream(bucket, segment.stem, body)
+        files = _read_indexes(bucket, segment, manifest, body, crcs, findings)
+        findings += check_content(told_of(segment.stem, manifest), stream.pieces(), files, coverage)
     except (KeyMissing, ObjectArchived) as error:
-        return [_not_checked(seen, error)], None
+        return [_not_checked(segment, error)], None
     except (NotFound, RequestRefused, CorruptFile) as error:
-        return [*findings, _of(seen, Verdict.FAILURE, str(error))], None
-    if told.log is not None and stream.ended and stream.crc != told.log:
-        findings.append(_of(seen, Verdict.FAILURE, other_crc(stream.key, stream.crc, told.log)))
+        return [*findings, _finding(segment, Verdict.FAILURE, str(error))], None
+    if crcs.log is not None and stream.ended and stream.crc != crcs.log:
+        findings.append(_finding(segment, Verdict.FAILURE, other_crc(stream.key, stream.crc, crcs.log)))
     return findings, coverage
 
 
-def _indexes(
-    bucket: Bucket, seen: Seen, manifest: Manifest, body: Body, told: _Crcs, findings: list[Finding]
+def _read_indexes(
+    bucket: Bucket, segment: Seen, manifest: Manifest, body: Body, crcs: _Crcs, findings: list[Finding]
 ) -> IndexFiles | None:
-    key = seen.stem + ObjectKind.INDEXES
+    key = segment.stem + ObjectKind.INDEXES
     raw = bucket.store.get(key)
     found = crc32c(raw)
-    if told.indexes is not None and found != told.indexes:
-        findings.append(_of(seen, Verdict.FAILURE, other_crc(key, found, told.indexes)))
+    if crcs.indexes is not None and found != crcs.indexes:
+        findings.append(_finding(segment, Verdict.FAILURE, other_crc(key, found, crcs.indexes)))
     try:
         return index_files(raw, manifest, body, key)
     except CorruptFile as error:
-        findings.append(_of(seen, Verdict.FAILURE, str(error)))
+        findings.append(_finding(segment, Verdict.FAILURE, str(error)))
         return None
 
 
 def index_files(raw: bytes, manifest: Manifest, body: Body, key: str) -> IndexFiles:
-    """The local files out of an `.indexes` object. Raises CorruptFile."""
+    """Split and decode an `.indexes` object into its files. Raises CorruptFile."""
     parts = zip(manifest.layout.parts(), _parts_of(split_indexes(raw, manifest.layout, key)), strict=True)
     plain = [body.transform.restore_index(part, key, at.start) for at, part in parts]
     return IndexFiles(
@@ -204,19 +216,19 @@ def index_files(raw: bytes, manifest: Manifest, body: Body, key: str) -> IndexFi
 
 
 def _parts_of(files: IndexFiles) -> list[bytes]:
-    """In the order of the layout."""
+    """Return the files in layout order."""
     parts = [files.offset, files.timestamp, files.producer_snapshot, files.leader_epoch]
     return parts if files.transaction is None else [*parts, files.transaction]
 
 
 class LogStream:
-    """A `.log` object, its own bytes in pieces, its CRC-32C taken on the way."""
+    """Streams the decoded contents of a `.log` object, and computes the CRC-32C of its stored bytes."""
 
     def __init__(self, bucket: Bucket, stem: str, body: Body) -> None:
         self.key = stem + ObjectKind.LOG
         self.crc = 0
         self.ended = False
-        """All pieces were given; without that `crc` is that of a part."""
+        """Whether the stream is complete. Until then, `crc` covers only a part."""
         self._store = bucket.store
         self._body = body
 
@@ -230,13 +242,16 @@ class LogStream:
             data = self._store.get(self.key, stored.start, stored.stop)
             self.crc = crc32c(data, self.crc)
             if len(data) != stored.length:
-                raise CorruptFile(self.key, stored.start + len(data), f"the object ends here, not at {stored.stop}")
+                raise CorruptFile(
+                    self.key,
+                    stored.start + len(data),
+                    f"the object is truncated: expected at least {stored.stop} bytes",
+                )
             yield self._body.restore(data, part, self.key)
         self.ended = True
 
 
 def told_of(stem: str, manifest: Manifest) -> Told:
-    """What the manifest says, for `check_content`."""
     return Told(
         log_key=stem + ObjectKind.LOG,
         indexes_key=stem + ObjectKind.INDEXES,
@@ -250,9 +265,8 @@ def told_of(stem: str, manifest: Manifest) -> Told:
 
 
 def other_crc(key: str, found: int, expected: int) -> str:
-    """In words."""
-    return f"{key} has the CRC-32C {found:08x}, it was copied with {expected:08x}"
+    return f"{key} has CRC-32C {found:08x}, but {expected:08x} was recorded at upload"
 
 
-def _of(seen: Seen, verdict: Verdict, reason: str) -> Finding:
-    return Finding(verdict, seen.base, seen.next_base, reason, seen.name.segment_id)
+def _finding(segment: Seen, verdict: Verdict, reason: str) -> Finding:
+    return Finding(verdict, segment.base, segment.next_base, reason, segment.name.segment_id)

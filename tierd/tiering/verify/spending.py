@@ -1,4 +1,4 @@
-"""What a look at the bucket costs, counted at the store, and the limit that it was given. A store for reading only."""
+"""Counts the requests and bytes of a verification, and limits them to a budget."""
 
 import threading
 from collections.abc import Callable, Iterator
@@ -12,12 +12,12 @@ from tierd.remote.store import ObjectInfo, ObjectStore, UploadInfo
 Item = TypeVar("Item")
 
 _PAGE = 1000
-"""Keys that one LIST gives."""
+"""The number of keys in one LIST response."""
 
 
 @dataclass(frozen=True, slots=True)
 class Cost:
-    """Requests, and bytes of objects that came with them; a LIST is one for each 1,000 keys."""
+    """A number of requests and downloaded object bytes. A listing takes one request per 1,000 keys."""
 
     requests: int = 0
     bytes: int = 0
@@ -28,12 +28,12 @@ class Cost:
 
 @dataclass(frozen=True, slots=True)
 class Budget:
-    """None: no limit."""
+    """The limits of one run. None means unlimited."""
 
     requests: int | None = None
     bytes: int | None = None
     is_open: Callable[[], bool] = lambda: True
-    """Whether there is still time."""
+    """Returns whether time remains."""
 
     def allows(self, cost: Cost) -> bool:
         requests = self.requests is None or cost.requests <= self.requests
@@ -41,7 +41,7 @@ class Budget:
 
 
 class CountedStore(ReadOnlyStore):
-    """The ObjectStore *plain*, its requests counted, and nothing of it ever changed. Any thread."""
+    """A read-only wrapper that counts the requests to *plain*. Thread-safe."""
 
     def __init__(self, plain: ObjectStore) -> None:
         super().__init__(plain)
@@ -49,7 +49,7 @@ class CountedStore(ReadOnlyStore):
         self._cost = Cost()
 
     def refused(self, what: str) -> RequestRefused:
-        return RequestRefused(what, "ReadOnly", "nothing is written here")
+        return RequestRefused(what, "ReadOnly", "verification never writes to the bucket")
 
     @property
     def cost(self) -> Cost:

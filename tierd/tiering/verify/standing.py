@@ -1,4 +1,4 @@
-"""How far a look at the bucket has come, kept in a file, so that the next one goes on from there."""
+"""The verification checkpoint: a file with the progress and results so far, from which the next run resumes."""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -10,7 +10,7 @@ from tierd.tiering.verify.verdicts import Finding, Range, Verdict, worst
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PartitionReport:
-    """What was found in a partition, as far as it was looked at."""
+    """The results for the part of a partition that has been verified."""
 
     topic: str
     topic_id: Id
@@ -18,19 +18,19 @@ class PartitionReport:
     log_start: int | None
     copied_to: int | None
     segments: int
-    """That count."""
+    """The number of authoritative segments."""
     looked_into: int
-    """Of these, one by one; the others were not in the sample."""
+    """The number of segments that were checked individually. The others were not in the sample."""
     ranges: tuple[Range, ...]
 
     @property
     def verdict(self) -> Verdict:
-        return worst(one.verdict for one in self.ranges)
+        return worst(offsets.verdict for offsets in self.ranges)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cursor:
-    """Segments of this partition below *offset* have been looked at, and all partitions before it."""
+    """The resume position. Earlier partitions, and this one's segments before *offset*, have been verified."""
 
     topic: str
     topic_id: Id
@@ -42,7 +42,7 @@ class Cursor:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Standing:
-    """Of one look at a whole bucket, *turn* counted from 0: each takes another sample."""
+    """The state of one pass over a bucket. *turn* numbers the passes from 0, and each uses a different sample."""
 
     url: str
     deep: bool
@@ -52,34 +52,37 @@ class Standing:
     bytes: int = 0
     reports: tuple[PartitionReport, ...] = ()
     cursor: Cursor | None = None
-    """Where the next run begins; None: the look is complete, or has not begun."""
+    """Where the next run resumes. None if the pass is complete or has not started."""
 
 
 STANDING = Document(Standing)
 
 
 def load(path: Path) -> Standing | None:
-    """None when nothing was kept. Raises CorruptFile."""
+    """Return None if there is no checkpoint. Raises CorruptFile."""
     try:
         return STANDING.parse(path.read_bytes(), str(path))
     except FileNotFoundError:
         return None
 
 
-def keep(disk: Disk, path: Path, standing: Standing) -> None:
-    publish(disk, path, STANDING.encode(standing))
+def keep(disk: Disk, path: Path, checkpoint: Standing) -> None:
+    publish(disk, path, STANDING.encode(checkpoint))
 
 
-def begin(kept: Standing | None, fresh: Standing, *, anew: bool) -> Standing:
-    """Where to begin: the *kept* one when it is of the same look and unfinished, else the turn after it."""
-    same = kept is not None and (kept.url, kept.deep, kept.percent) == (fresh.url, fresh.deep, fresh.percent)
-    if kept is None or not same:
+def begin(saved: Standing | None, fresh: Standing, *, anew: bool) -> Standing:
+    """Resume the *saved* pass if it has the same parameters and is unfinished; otherwise start the next one.
+
+    With *anew*, an unfinished pass starts again from the beginning.
+    """
+    same = saved is not None and (saved.url, saved.deep, saved.percent) == (fresh.url, fresh.deep, fresh.percent)
+    if saved is None or not same:
         return fresh
-    if kept.cursor is not None and not anew:
-        return kept
+    if saved.cursor is not None and not anew:
+        return saved
     return Standing(
         url=fresh.url,
         deep=fresh.deep,
         percent=fresh.percent,
-        turn=kept.turn if kept.cursor is not None else kept.turn + 1,
+        turn=saved.turn if saved.cursor is not None else saved.turn + 1,
     )

@@ -13,15 +13,15 @@ from tierd.tiering.options import TopicState
 from tierd.tiering.verify.look import Archives
 
 
-def check_topic_files(keys: Keys, found: Archives, unwritten: Iterable[TopicState] = ()) -> Iterator[str]:
+def check_topic_files(keys: Keys, listing: Archives, unwritten: Iterable[TopicState] = ()) -> Iterator[str]:
     """One warning per topic. *unwritten*: the topic changes that a local catalog has not yet written to the bucket."""
-    if found.archive is None:
+    if listing.archive is None:
         return  # Aiven's plugin writes no topic files
     local = {topic.topic_id: topic for topic in unwritten}
     partitions = {(topic.topic, topic.topic_id): 0 for topic in local.values()}
-    partitions |= {(place.topic, place.topic_id): place.partition + 1 for place in found.places}
+    partitions |= {(key.topic, key.topic_id): key.partition + 1 for key in listing.places}
     for (name, topic_id), count in sorted(partitions.items()):
-        if topic_id not in found.unreadable_topics and (problem := _problem(topic_id, count, found.files, local)):
+        if topic_id not in listing.unreadable_topics and (problem := _problem(topic_id, count, listing.files, local)):
             yield f"topic {name}: {keys.topic_file(name, topic_id)} {problem}"
 
 

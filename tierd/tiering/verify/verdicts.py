@@ -1,4 +1,4 @@
-"""What verify says of a partition: a verdict for each range of offsets, with reasons. Pure."""
+"""Verification findings, and their aggregation into a verdict for each offset range. No I/O."""
 
 from collections import deque
 from collections.abc import Iterable, Sequence
@@ -13,13 +13,13 @@ from tierd.storage.gaps import merged
 
 
 class Verdict(StrEnum):
-    """In ascending order of gravity."""
+    """In ascending order of severity."""
 
     OK = "OK"
     WARNING = "WARNING"
     """No new loss is proven, but some offsets have no record, metadata is missing, or a check could not be made."""
     FAILURE = "FAILURE"
-    """Records are lost, or reads of them fail or give wrong answers."""
+    """Records are lost, or reading them fails or returns wrong results."""
 
 
 _ORDER = tuple(Verdict)
@@ -34,7 +34,7 @@ class Finding:
     stop: int
     reason: str
     segment_id: Id | None = None
-    """Of the segment that was looked into; None: found in listing, head and manifests together."""
+    """The segment whose check made the finding. None for a finding from the partition's metadata."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,49 +48,50 @@ class Range:
 
 
 def worst(verdicts: Iterable[Verdict]) -> Verdict:
-    """OK when there is none."""
+    """Return the most severe verdict, or OK if there is none."""
     return max(verdicts, key=_ORDER.index, default=Verdict.OK)
 
 
-def ranges(looked: Iterable[tuple[int, int]], findings: Sequence[Finding], gaps: Sequence[Gap]) -> list[Range]:
-    """Offsets that were *looked* at, and those that *findings* are about, cut where the verdict or its reasons change.
+def ranges(checked: Iterable[tuple[int, int]], findings: Sequence[Finding], gaps: Sequence[Gap]) -> list[Range]:
+    """Split the *checked* offsets and those with *findings* into ranges that have the same verdict and reasons.
 
     A failure inside an accepted gap becomes a warning. Offsets that were not checked and have no finding are omitted.
     """
-    known = list(merged((*looked, *((one.start, one.stop) for one in findings))))
-    spans = [*known, *((one.start, one.stop) for one in findings), *((gap.start, gap.stop) for gap in gaps)]
+    known = list(merged((*checked, *((finding.start, finding.stop) for finding in findings))))
+    spans = [*known, *((finding.start, finding.stop) for finding in findings), *((gap.start, gap.stop) for gap in gaps)]
     cuts = sorted({at for span in spans for at in span})
-    ahead, here = deque(sorted(findings, key=lambda one: one.start)), list[Finding]()
-    found: list[Range] = []
+    upcoming, active = deque(sorted(findings, key=lambda finding: finding.start)), list[Finding]()
+    result: list[Range] = []
     for start, stop in pairwise(cuts):
-        while ahead and ahead[0].start <= start:
-            here.append(ahead.popleft())
-        here = [one for one in here if one.stop > start]
+        while upcoming and upcoming[0].start <= start:
+            active.append(upcoming.popleft())
+        active = [finding for finding in active if finding.stop > start]
         while known and known[0][1] <= start:
             del known[0]
         if known and known[0][0] <= start:
-            _add(found, _judge(start, stop, here, gaps))
-    return found
+            _add(result, _judge(start, stop, active, gaps))
+    return result
 
 
-def _judge(start: int, stop: int, here: Sequence[Finding], gaps: Sequence[Gap]) -> Range:
-    verdict = worst(one.verdict for one in here)
+def _judge(start: int, stop: int, findings: Sequence[Finding], gaps: Sequence[Gap]) -> Range:
+    verdict = worst(finding.verdict for finding in findings)
     accepted = next((gap for gap in gaps if gap.start <= start < gap.stop), None)
     if accepted is not None and verdict is Verdict.FAILURE:
         return Range(Verdict.WARNING, start, stop, (f"accepted as lost: {accepted.reason}",))
-    return Range(verdict, start, stop, tuple(dict.fromkeys(one.reason for one in here)))
+    return Range(verdict, start, stop, tuple(dict.fromkeys(finding.reason for finding in findings)))
 
 
-def _add(found: list[Range], one: Range) -> None:
-    last = found[-1] if found else None
-    if last is not None and (last.stop, last.verdict, last.reasons) == (one.start, one.verdict, one.reasons):
-        found[-1] = Range(one.verdict, last.start, one.stop, one.reasons)
+def _add(result: list[Range], new: Range) -> None:
+    last = result[-1] if result else None
+    if last is not None and (last.stop, last.verdict, last.reasons) == (new.start, new.verdict, new.reasons):
+        result[-1] = Range(new.verdict, last.start, new.stop, new.reasons)
     else:
-        found.append(one)
+        result.append(new)
 
 
 def in_sample(segment_id: Uuid, percent: float, turn: int) -> bool:
-    """Whether a segment is among the *percent* of this turn; 100 / percent turns have them all."""
+    """Return whether the segment is in the *percent* sample of pass *turn*. 100 / *percent* passes cover all
+    segments."""
     share = round(percent * 100)
-    place = int.from_bytes(segment_id.raw[:8], "big") % 10_000
-    return (place - turn * share) % 10_000 < share
+    position = int.from_bytes(segment_id.raw[:8], "big") % 10_000
+    return (position - turn * share) % 10_000 < share

@@ -1,10 +1,12 @@
-"""The tierer beside a Kafka broker (mode watch). Begin with `following`; ARCHITECTURE.md has the map.
+"""Watch mode: pins the closed segments of a Kafka broker and uploads those of the partitions that it leads.
 
-pin       a hard link to a closed segment of Kafka's, kept until the bucket has its offsets
-stable    a pin that was seen below the last stable offset of an in-sync replica; any other is *unsure*, and not copied
-stock     the pins of one partition
-settled   offsets that a head names, or that the archive's retention has let go
-take      what a new leader's tierd does first: read the head, list the folder, write the head under its own epoch
-hole      offsets below the copied end that the bucket lacks; any tierd with stable pins of them may *fill* it
-gap       a hole that is on record as lost: readers go on behind it
+Start with `pipeline`. Terms:
+
+- pin: a hard link to a closed Kafka segment, kept until the bucket has its offsets.
+- stable pin: one that was seen below the last stable offset on an in-sync replica. Other pins are unconfirmed and are
+  not uploaded.
+- durable offsets: those that a head lists, or that remote retention has released.
+- takeover: a new leader's tierd reads the head, lists the partition and rewrites the head with its leader epoch.
+- gap: offsets below the remote end offset that the bucket lacks. Any tierd with stable pins of them may fill it.
+  Readers skip a gap once it is recorded as lost.
 """

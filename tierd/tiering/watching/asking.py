@@ -1,4 +1,4 @@
-"""Asks the cluster who leads the replicas on this disk, and how far they may be read and copied. Loop thread only."""
+"""Polls the Kafka cluster for the leaders and end offsets of the local replicas. Event loop only."""
 
 import asyncio
 import logging
@@ -22,30 +22,33 @@ Result = TypeVar("Result")
 
 @dataclass(slots=True)
 class Asking:
-    """Renews `known.topics` and `book`."""
+    """Updates `broker.topics` and `end_offsets`."""
 
     known: Known
     cluster: Cluster
     threads: Executor
-    """Not those that wait for the bucket."""
+    """Separate from the threads that wait for the bucket."""
     book: EndsBook = field(default_factory=EndsBook)
     silence: str | None = None
-    """Why nothing new is known, in a sentence."""
+    """Why the last poll failed, or None."""
     _failing: Doubling = field(default_factory=Doubling)
 
     async def ask(self, also: Callable[[], set[PartitionId]]) -> None:
-        """The ends of replicas that are written to, and of those that *also* gives once the leaders are known."""
+        """Refresh the metadata, then the end offsets of the replicas being written and of those that *also* returns."""
         on_disk = {replica.name.topic: replica.kafka_topic_id for replica in self.known.replicas.values()}
-        # Retention is at work where a topic counts as compacted: if it is so no more, these files are its last.
+        # Retention is deleting segments of a topic that is cached as compacted. If the policy has changed, this is the
+        # last chance to pin them.
         doubted = {
-            one.name.topic for one in self.known.replicas.values() if one.leaving and not self.known.is_wanted(one)
+            local.name.topic
+            for local in self.known.replicas.values()
+            if local.leaving and not self.known.is_wanted(local)
         }
         # Without a topic id, a new directory is the only sign that a topic was created again with other settings.
-        doubted |= {one.name.topic for one in self.known.replicas.values() if one.is_provisional}
+        doubted |= {local.name.topic for local in self.known.replicas.values() if local.is_provisional}
         try:
             self.known.topics = await self.aside(lambda: self.cluster.topics(on_disk, doubted))
         except ClusterSilent as error:
-            self.silence = f"what this broker leads is as it was last: {error}"
+            self.silence = f"cannot refresh partition leaders; using the last known ones: {error}"
             if (times := self._failing.failed("cluster")) is not None:
                 log.warning("%s", self.silence, extra={"times": times})
             return
@@ -58,23 +61,27 @@ class Asking:
         self.book.answered(marks, ends)
 
     async def moved(self, parts: Iterable[PartitionId]) -> dict[PartitionId, Ends]:
-        """The ends of *parts* that have moved since they were asked for last."""
+        """Query the end offsets of *parts*, and return those that have advanced."""
         return self.book.learn(await self._ends(parts))
 
     async def _ends(self, parts: Iterable[PartitionId]) -> dict[PartitionId, Ends]:
-        known = self.known
-        replicas = [one for one in map(known.replicas.get, parts) if one is not None and known.is_current(one)]
+        broker = self.known
+        replicas = [
+            replica for replica in map(broker.replicas.get, parts) if replica is not None and broker.is_current(replica)
+        ]
 
-        def ask() -> dict[PartitionId, Ends]:
-            return fitting(replicas, self.cluster.ends([one.name for one in replicas]))
+        def query() -> dict[PartitionId, Ends]:
+            return fitting(replicas, self.cluster.ends([replica.name for replica in replicas]))
 
-        return await self.aside(ask)
+        return await self.aside(query)
 
     async def read_ends(self, parts: Iterable[PartitionId]) -> None:
-        """Of those for which no leader answers, the broker's own files say how far they may be copied."""
-        known = self.known
+        """Read the end offsets from the broker's own files for the partitions that have no reachable leader."""
+        broker = self.known
         replicas = [
-            one for one in map(known.replicas.get, parts) if one and (self.silence or known.is_leaderless(one.id))
+            replica
+            for replica in map(broker.replicas.get, parts)
+            if replica and (self.silence or broker.is_leaderless(replica.id))
         ]
         if replicas:
             self.book.learn(await self.aside(lambda: offline_ends(replicas)))

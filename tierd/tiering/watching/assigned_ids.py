@@ -1,8 +1,9 @@
 """Topic ids in watch mode for partitions that Kafka has not given one (remote/LAYOUT.md, "Assigned topic ids").
 
 A directory without `partition.metadata` is first pinned under a provisional id, so that pinning never waits for the
-bucket. `IdResolver` then finds its id in the bucket and stores it in `Known.assigned_ids`, which the next scan applies.
-The mapping is saved in the catalog, so that a restart during a bucket outage can still serve these partitions.
+bucket. `TopicIdResolver` then finds its id in the bucket and stores it in `BrokerState.assigned_ids`, which the next
+scan applies. The mapping is saved in the catalog, so that a restart during a bucket outage can still serve these
+partitions.
 """
 
 import json
@@ -82,7 +83,7 @@ class IdResolver:
         yield from self._new_histories.values()
 
     async def resolve(self) -> bool:
-        """Resolve the topics that need it, and return whether `Known.assigned_ids` changed. Raises DiskFull."""
+        """Resolve the topics that need it, and return whether `BrokerState.assigned_ids` changed. Raises DiskFull."""
         if not self.state.held or not await self._refresh_listing():
             return False
         assigned, topics = self._prune(dict(self.known.assigned_ids)), self._group_replicas()
@@ -127,7 +128,9 @@ class IdResolver:
         replicas, now_ms = self.known.look.replicas, self.state.clock.monotonic_ms()
         if now_ms < self._prune_at_ms or replicas.failed or self.log_dirs.left_out:
             return assigned
-        present = {local for one in (*replicas.by_id.values(), *replicas.removed) for local in one.local_topic_ids}
+        present = {
+            local for replica in (*replicas.by_id.values(), *replicas.removed) for local in replica.local_topic_ids
+        }
         absent = (assigned.keys() | self._first_seen_ms.keys()) - present
         gone, self._absent, self._prune_at_ms = absent & self._absent, absent, now_ms + _PRUNE_INTERVAL_MS
         self._first_seen_ms = {local: ms for local, ms in self._first_seen_ms.items() if local not in gone}
@@ -136,7 +139,7 @@ class IdResolver:
 
     async def _resolve_topic(self, topic: str, replicas: Sequence[Replica], assigned: dict[Uuid, Uuid]) -> None:
         """Raises RemoteUnavailable."""
-        if self._is_up_to_date(topic, _describe_inputs(replicas, [one.bases[-1] for one in replicas])):
+        if self._is_up_to_date(topic, _describe_inputs(replicas, [replica.bases[-1] for replica in replicas])):
             return  # the common case needs no file access
         try:
             newest = await self.state.blocking(lambda: _find_newest_segments(replicas))
@@ -169,15 +172,15 @@ class IdResolver:
         cluster_topic = self.known.topics.get(topic)
         if cluster_topic is None or cluster_topic.id == NO_ID or any(base is not None for base in newest):
             return False
-        if any(one.has_topic_id or not one.is_provisional for one in replicas):
+        if any(replica.has_topic_id or not replica.is_provisional for replica in replicas):
             return False
         now_ms = self.state.clock.monotonic_ms()
-        first_seen_ms = min(self._first_seen_ms.setdefault(one.id.topic_id, now_ms) for one in replicas)
+        first_seen_ms = min(self._first_seen_ms.setdefault(replica.id.topic_id, now_ms) for replica in replicas)
         return now_ms - first_seen_ms < METADATA_WAIT_MS
 
     def _choose_kafka_id(self, topic: str, replicas: Sequence[Replica]) -> Uuid | None:
         """`import` can see only the id on disk, so the cluster's id counts only if the bucket already uses it."""
-        on_disk = next((one.kafka_topic_id for one in replicas if one.has_topic_id), None)
+        on_disk = next((replica.kafka_topic_id for replica in replicas if replica.has_topic_id), None)
         cluster_topic = self.known.topics.get(topic)
         if on_disk is None and cluster_topic and any(part.topic_id == cluster_topic.id for part in self.survey.heads):
             return cluster_topic.id
@@ -231,4 +234,4 @@ def _make_key(replica: Replica, topic_id: Uuid) -> tuple[Uuid, ...]:
 
 def _find_newest_segments(replicas: Sequence[Replica]) -> list[int | None]:
     """Return the base offset of each replica's newest segment that has a batch. Blocking; raises OSError."""
-    return [FingerprintReader(one.directory, one.bases).find_newest_base() for one in replicas]
+    return [FingerprintReader(replica.directory, replica.bases).find_newest_base() for replica in replicas]

@@ -1,4 +1,4 @@
-"""How long it takes until what waits is in the bucket, topic by topic: by how fast copies have gone lately."""
+"""Estimates the time needed to upload each topic's backlog, from the recent upload rate."""
 
 from collections import defaultdict, deque
 from collections.abc import Iterator, Sequence
@@ -6,63 +6,61 @@ from dataclasses import dataclass, field
 from itertools import accumulate, zip_longest
 from typing import NamedTuple
 
-_LATELY_MS = 300_000
-_WORTH_S = 60
-"""What is done within a minute needs no word."""
+_WINDOW_MS = 300_000
+_MIN_REPORTED_S = 60
+"""A backlog that takes less time is not reported."""
 
 
 @dataclass(slots=True)
 class Pace:
-    """Bytes a second over the last minutes."""
+    """Measures the upload rate over the last five minutes."""
 
-    _marks: deque[tuple[int, int]] = field(default_factory=deque)
+    _samples: deque[tuple[int, int]] = field(default_factory=deque)
 
     def note(self, now_ms: int, copied_bytes: int) -> None:
-        """*copied_bytes*: all since the start."""
-        self._marks.append((now_ms, copied_bytes))
-        while now_ms - self._marks[0][0] > _LATELY_MS and len(self._marks) > 2:
-            self._marks.popleft()
+        """*copied_bytes* is the total since startup."""
+        self._samples.append((now_ms, copied_bytes))
+        while now_ms - self._samples[0][0] > _WINDOW_MS and len(self._samples) > 2:
+            self._samples.popleft()
 
     @property
     def bytes_s(self) -> float:
-        """0 while nothing has been copied lately."""
-        if len(self._marks) < 2:
+        """The rate in bytes per second; 0 if nothing was uploaded recently."""
+        if len(self._samples) < 2:
             return 0.0
-        (first_ms, first), (last_ms, last) = self._marks[0], self._marks[-1]
+        (first_ms, first), (last_ms, last) = self._samples[0], self._samples[-1]
         return (last - first) * 1000 / max(1, last_ms - first_ms)
 
 
 class Behind(NamedTuple):
-    """One partition."""
-
     topic: str
     copied_bytes: int
     waiting_bytes: Sequence[int]
-    """Of each segment, the oldest first."""
+    """The size of each pending segment, oldest first."""
 
 
 def backlog(partitions: Sequence[Behind], bytes_s: float) -> Iterator[str]:
-    """A sentence for each topic that needs more than a minute.
+    """Yield a status line for each topic whose backlog takes more than a minute.
 
-    Partitions take turns, a segment each: a topic is done with the turn in which its longest queue is.
+    Partitions are uploaded round-robin, one segment at a time, so a topic is finished when its longest queue is.
     """
-    turns = zip_longest(*(one.waiting_bytes for one in partitions if one.waiting_bytes), fillvalue=0)
-    until_bytes = list(accumulate(map(sum, turns), initial=0))
+    rounds = zip_longest(*(partition.waiting_bytes for partition in partitions if partition.waiting_bytes), fillvalue=0)
+    until_bytes = list(accumulate(map(sum, rounds), initial=0))
     topics: defaultdict[str, list[Behind]] = defaultdict(list)
-    for one in partitions:
-        topics[one.topic].append(one)
-    for topic, own in sorted(topics.items()):
-        ahead_bytes = until_bytes[max(len(one.waiting_bytes) for one in own)]
-        if ahead_bytes > _WORTH_S * bytes_s:
-            end = f"about {_duration(ahead_bytes / bytes_s)} to go" if bytes_s else "nothing has been copied lately"
-            yield f"{topic}: {_progress(own)}; {end}"
+    for partition in partitions:
+        topics[partition.topic].append(partition)
+    for topic, backlogs in sorted(topics.items()):
+        ahead_bytes = until_bytes[max(len(partition.waiting_bytes) for partition in backlogs)]
+        if ahead_bytes > _MIN_REPORTED_S * bytes_s:
+            end = f"about {_duration(ahead_bytes / bytes_s)} remaining" if bytes_s else "no recent uploads"
+            yield f"{topic}: {_progress(backlogs)}; {end}"
 
 
 def _progress(partitions: Sequence[Behind]) -> str:
-    copied_bytes = sum(one.copied_bytes for one in partitions)
-    waiting = [size for one in partitions for size in one.waiting_bytes]
+    copied_bytes = sum(partition.copied_bytes for partition in partitions)
+    waiting = [size for partition in partitions for size in partition.waiting_bytes]
     percent = 100 * copied_bytes // max(1, copied_bytes + sum(waiting))
-    return f"{percent} % archived, {len(waiting)} segments with {sum(waiting)} bytes wait"
+    return f"{percent} % archived, {len(waiting)} segments ({sum(waiting)} bytes) pending"
 
 
 def _duration(seconds: float) -> str:

@@ -1,4 +1,4 @@
-"""What there is of the Kafka broker beside which tierd runs: its log directories, and its cluster."""
+"""Opens the two sources of information about the watched Kafka broker: its log directories and its cluster."""
 
 from dataclasses import dataclass
 
@@ -16,6 +16,6 @@ class Beside:
 
 
 def beside(options: WatchOptions, node_id: int, disk: Disk, clock: Clock) -> Beside:
-    """Blocking. Raises what `LogDirs` and `Cluster` do."""
-    places = dict(zip(options.log_dirs, options.pin_dirs, strict=True))
-    return Beside(LogDirs(places, node_id, disk, by_links=options.pin_by_links), Cluster(options.client, clock))
+    """Blocking. Raises what the constructors of `WatchedLogDirs` and `ClusterClient` raise."""
+    pin_dirs = dict(zip(options.log_dirs, options.pin_dirs, strict=True))
+    return Beside(LogDirs(pin_dirs, node_id, disk, by_links=options.pin_by_links), Cluster(options.client, clock))

@@ -1,4 +1,4 @@
-"""Whether tierds beside the brokers of this Kafka cluster may write to the bucket. Blocking."""
+"""Checks that the watch-mode instances of this Kafka cluster may write to the bucket. Blocking."""
 
 import os
 
@@ -12,29 +12,28 @@ from tierd.tiering.opening import ARCHIVE
 
 
 def enter(bucket: Bucket, catalog: Catalog, cluster_id: str, now_ms: int) -> None:
-    """Make the archive, or find out that it is this cluster's.
+    """Initialize the archive in the bucket, or verify that it belongs to this cluster.
 
-    Raises StartRefused when it is of another cluster, or a tierd has it that has the logs itself; RemoteUnavailable.
+    Raises StartRefused if it belongs to another cluster or to a tierd in own mode, and RemoteUnavailable.
     """
     found, known = read_archive(bucket.store, bucket.keys), catalog.get(ARCHIVE)
     check_archive(found, None if known is None else Uuid.parse(known), bucket.url)
     if found is None:
-        made = Archive(archive_id=Uuid(os.urandom(16)), created_ms=now_ms, kafka_cluster=cluster_id)
-        found = create_archive(bucket.store, bucket.keys, made)  # several begin at once: one makes it
+        new = Archive(archive_id=Uuid(os.urandom(16)), created_ms=now_ms, kafka_cluster=cluster_id)
+        found = create_archive(bucket.store, bucket.keys, new)  # if several instances race, one creates it
     if found.kafka_cluster not in (None, cluster_id):
         raise StartRefused(
-            f"{bucket.url} is the archive of the Kafka cluster {found.kafka_cluster}, this broker is of {cluster_id}:"
-            " check --remote; another cluster needs a prefix of its own"
+            f"{bucket.url} belongs to Kafka cluster {found.kafka_cluster}, but this broker is in cluster "
+            f"{cluster_id}; check --remote, and use a separate prefix for each cluster"
         )
     require_unclaimed(bucket)
     catalog.put(ARCHIVE, str(found.archive_id))
 
 
 def require_unclaimed(bucket: Bucket) -> None:
-    """Raises StartRefused when a tierd has the bucket that has the logs itself; RemoteUnavailable."""
+    """Raise StartRefused if a tierd in own mode has claimed the bucket. Also raises RemoteUnavailable."""
     claim = owner.newest_claim(bucket.store, bucket.keys)
     if claim is not None and claim.topics:
         raise StartRefused(
-            f"{bucket.url} is claimed by a tierd that has the logs itself ({claim.describe()}): an archive beside a"
-            " Kafka cluster needs a prefix of its own"
+            f"{bucket.url} is claimed by a tierd in own mode ({claim.describe()}); use a separate prefix for watch mode"
         )

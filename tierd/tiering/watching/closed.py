@@ -7,7 +7,7 @@ from tierd.storage.view import SegmentView
 
 
 def describe_segment(extent: SegmentExtent, next_base: int | None) -> SegmentView:
-    """*next_base* is where the next segment seems to begin, or None if that is unknown.
+    """Build the view of a pinned segment. *next_base* is the apparent start of the next segment, or None if unknown.
 
     A listing may miss a file that retention is renaming, so the batches decide where a segment ends. A damaged segment
     keeps its whole size and range: the copier then reports the damage instead of archiving a part of it.
@@ -24,7 +24,7 @@ def describe_segment(extent: SegmentExtent, next_base: int | None) -> SegmentVie
 
 
 def get_last_record(extent: SegmentExtent) -> tuple[int, int] | None:
-    """Return its offset and leader epoch. None if the segment is empty or damaged, or its format has no epochs."""
+    """Return the last record's offset and leader epoch; None if the segment is empty, damaged or has no epochs."""
     last = extent.last_batch
     return None if last is None or last.is_legacy or extent.damage else (last.last_offset, last.leader_epoch)
 

@@ -1,7 +1,7 @@
-"""What a Kafka cluster says of its partitions: who leads them, and how far they may be read.
+"""Kafka admin client that queries partition leaders, topic settings and end offsets.
 
-The ends come from the leaders themselves, with the epoch in which each one leads. Who has been told that it leads no
-longer refuses to answer; until then it gives its old epoch.
+End offsets come from the leaders, together with their leader epochs. A former leader rejects the request once it learns
+that it was replaced. Until then it responds with its old epoch.
 """
 
 from collections import defaultdict
@@ -20,88 +20,91 @@ from tierd.remote.failures import Failure, Operation
 from tierd.tiering.watching.values import ClusterTopic, Ends, Placement
 
 TIMEOUT_S: Final = 10.0
-"""Longest wait for one answer."""
+"""The timeout of one request."""
 DETAILS_MS: Final = 5 * 60_000
-"""How long ids and settings of topics are believed: half a millisecond each."""
+"""How long topic ids and settings are cached. Refreshing them costs about half a millisecond per topic."""
 _PIN_MS: Final = 5_000
-"""A segment that is closed and deleted in one go is pinned within this time on a busy machine."""
-_OWN: Final = {"client.id": "tierd", "log_level": "0"}
+"""On a busy machine, pinning a segment that is rolled and deleted at once can take this long."""
+_DEFAULT_PROPERTIES: Final = {"client.id": "tierd", "log_level": "0"}
 
 
 class ClusterSilent(TierdError):
-    """No broker of the cluster has answered; asking again may help."""
+    """No broker of the cluster responded. A retry may succeed."""
 
 
 class _Details(NamedTuple):
-    asked_ms: int
+    fetched_ms: int
     id: Uuid
     compacted: bool
     delete_delay_ms: int
 
 
 class Cluster:
-    """A client of the cluster. Every call waits for answers: for threads, `ends` in several at a time."""
+    """All calls block, so run them in threads. `ends` may be called concurrently."""
 
     def __init__(self, properties: Mapping[str, str], clock: Clock, timeout_s: float = TIMEOUT_S) -> None:
-        """*properties* are librdkafka's, `bootstrap.servers` among them. Raises Usage for those that it refuses."""
-        self._where = properties["bootstrap.servers"]
+        """*properties* are librdkafka's and must include `bootstrap.servers`. Raises UsageError if they are
+        rejected."""
+        self._bootstrap_servers = properties["bootstrap.servers"]
         self._clock = clock
         self._timeout_s = timeout_s
-        self._complaint = ""
+        self._last_error = ""
         self.denied: Collection[str] = ()
         """Topics whose settings this client may not read."""
         self.led_by: Mapping[int | None, frozenset[TopicPartition]] = {}
         """All partitions of the cluster by leader, as of the last successful call of `topics`."""
         self._details: dict[str, _Details] = {}
-        settings: dict[str, Any] = {**_OWN, **properties, "error_cb": self._complained}
+        settings: dict[str, Any] = {**_DEFAULT_PROPERTIES, **properties, "error_cb": self._on_error}
         try:
             self._client = AdminClient(settings)
         except KafkaException as error:
             raise Usage(f"watch.client: {_text(error)}") from error
 
-    def _complained(self, error: KafkaError) -> None:
+    def _on_error(self, error: KafkaError) -> None:
         if error.code() != KafkaError._ALL_BROKERS_DOWN:
-            self._complaint = error.str()
+            self._last_error = error.str()
 
-    # --- topics ------------------------------------------------------------------------------------------------------
     def topics(self, on_disk: Mapping[str, Uuid | None], doubted: Collection[str] = ()) -> dict[str, ClusterTopic]:
-        """Those of *on_disk* that the cluster has. Raises ClusterSilent.
+        """Return the topics of *on_disk* that exist in the cluster. Raises ClusterUnavailable.
 
-        Ids and settings are asked for again after DETAILS_MS, at once where they are *doubted* or the id is another.
+        Ids and settings are refreshed after TOPIC_DETAILS_TTL_MS, or immediately if a topic is in *doubted* or its id
+        on disk differs.
         """
         try:
-            named = self._client.list_topics(timeout=self._timeout_s).topics
-            there = {name: named[name] for name in on_disk if name in named and named[name].error is None}
-            due = [name for name in there if name in doubted or self._must_ask(name, on_disk[name])]
-            self.denied = frozenset(self._ask_details(due))
+            metadata = self._client.list_topics(timeout=self._timeout_s).topics
+            existing = {name: metadata[name] for name in on_disk if name in metadata and metadata[name].error is None}
+            due = [name for name in existing if name in doubted or self._needs_refresh(name, on_disk[name])]
+            self.denied = frozenset(self._fetch_details(due))
         except KafkaException as error:
             raise self._explain(error) from error
-        self.led_by = _group_by_leader(named)
-        self._details = {name: details for name, details in self._details.items() if name in there}
+        self.led_by = _group_by_leader(metadata)
+        self._details = {name: details for name, details in self._details.items() if name in existing}
         return {
-            name: ClusterTopic(id=known.id, compacted=known.compacted, partitions=_placements(there[name]))
-            for name, known in self._details.items()
+            name: ClusterTopic(id=cached.id, compacted=cached.compacted, partitions=_placements(existing[name]))
+            for name, cached in self._details.items()
         }
 
     def fetch_cluster_id(self) -> str:
-        """Raises ClusterSilent."""
+        """Raises ClusterUnavailable."""
         try:
             return str(self._client.list_topics(timeout=self._timeout_s).cluster_id)
         except KafkaException as error:
             raise self._explain(error) from error
 
     def _explain(self, error: KafkaException) -> ClusterSilent:
-        self._client.poll(0)  # delivers connection errors to `_complained`
-        return ClusterSilent(f"no answer from the Kafka cluster at {self._where}: {self._complaint or _text(error)}")
+        self._client.poll(0)  # delivers connection errors to `_on_error`
+        return ClusterSilent(
+            f"no response from the Kafka cluster at {self._bootstrap_servers}: {self._last_error or _text(error)}"
+        )
 
-    def _must_ask(self, name: str, on_disk: Uuid | None) -> bool:
-        known = self._details.get(name)
-        if known is None or (known.id != NO_ID and on_disk not in (None, known.id)):
+    def _needs_refresh(self, name: str, on_disk: Uuid | None) -> bool:
+        cached = self._details.get(name)
+        if cached is None or (cached.id != NO_ID and on_disk not in (None, cached.id)):
             return True
-        return self._clock.monotonic_ms() - known.asked_ms >= DETAILS_MS
+        return self._clock.monotonic_ms() - cached.fetched_ms >= DETAILS_MS
 
-    def _ask_details(self, names: Sequence[str]) -> list[str]:
-        """Gives those about which it may not ask."""
+    def _fetch_details(self, names: Sequence[str]) -> list[str]:
+        """Refresh the ids and settings of the topics, and return those for which authorization failed."""
         denied: list[str] = []
         if not names:
             return denied
@@ -128,47 +131,47 @@ class Cluster:
         return [Failure(operation=Operation.ARCHIVE, error=reason, topic=topic) for topic in sorted(self.denied)]
 
     def notes(self) -> Iterator[str]:
-        """What puts records of some topics at risk, in sentences."""
-        if hasty := [name for name, one in self._details.copy().items() if one.delete_delay_ms < _PIN_MS]:
-            yield f"{_some(hasty)}: Kafka may delete a segment before it is pinned; raise file.delete.delay.ms"
+        """Yield warnings about topic settings that put records at risk."""
+        if at_risk := [name for name, details in self._details.copy().items() if details.delete_delay_ms < _PIN_MS]:
+            yield f"{_describe_topics(at_risk)}: Kafka may delete a segment before it is pinned; raise file.delete.delay.ms"
 
-    # --- ends --------------------------------------------------------------------------------------------------------
     def ends(self, partitions: Collection[TopicPartition]) -> dict[TopicPartition, Ends]:
-        """Two requests to each leader. Those are missing that nobody leads now, or whose leader has not answered."""
-        stable = self._ask_ends(partitions, IsolationLevel.READ_COMMITTED)
-        if len(stable) < len(partitions) and self._learn_leaders():
-            missing = [one for one in partitions if one not in stable]
-            stable |= self._ask_ends(missing, IsolationLevel.READ_COMMITTED)
-        readable = self._ask_ends(stable, IsolationLevel.READ_UNCOMMITTED)  # later: not below the other one
+        """Query the end offsets with two requests per leader. Partitions without a responding leader are omitted."""
+        stable = self._list_offsets(partitions, IsolationLevel.READ_COMMITTED)
+        if len(stable) < len(partitions) and self._refresh_leaders():
+            missing = [name for name in partitions if name not in stable]
+            stable |= self._list_offsets(missing, IsolationLevel.READ_COMMITTED)
+        # queried second, so that it is not below the last stable offset
+        readable = self._list_offsets(stable, IsolationLevel.READ_UNCOMMITTED)
         return {
-            one: Ends(high_watermark=end.offset, last_stable=stable[one].offset, leader_epoch=end.leader_epoch)
-            for one, end in readable.items()
-            if end.leader_epoch is not None and end.leader_epoch == stable[one].leader_epoch
+            name: Ends(high_watermark=end.offset, last_stable=stable[name].offset, leader_epoch=end.leader_epoch)
+            for name, end in readable.items()
+            if end.leader_epoch is not None and end.leader_epoch == stable[name].leader_epoch
         }
 
-    def _learn_leaders(self) -> bool:
-        """The client goes on asking a leader that it knows, whatever that answers, until it is told of a new one."""
+    def _refresh_leaders(self) -> bool:
+        """Refresh the metadata. Otherwise librdkafka keeps querying the cached leader, whatever errors it returns."""
         try:
             self._client.list_topics(timeout=self._timeout_s)
         except KafkaException:
             return False
         return True
 
-    def _ask_ends(
+    def _list_offsets(
         self, partitions: Collection[TopicPartition], isolation: IsolationLevel
     ) -> dict[TopicPartition, ListOffsetsResultInfo]:
         if not partitions:
             return {}
-        asked = {KafkaPartition(one.topic, one.partition): OffsetSpec.latest() for one in partitions}
-        answers = self._client.list_offsets(asked, isolation_level=isolation, request_timeout=self._timeout_s)
+        specs = {KafkaPartition(name.topic, name.partition): OffsetSpec.latest() for name in partitions}
+        responses = self._client.list_offsets(specs, isolation_level=isolation, request_timeout=self._timeout_s)
         return {
-            TopicPartition(one.topic, one.partition): answer.result()
-            for one, answer in answers.items()
-            if answer.exception() is None
+            TopicPartition(name.topic, name.partition): response.result()
+            for name, response in responses.items()
+            if response.exception() is None
         }
 
 
-def _some(names: Sequence[str]) -> str:
+def _describe_topics(names: Sequence[str]) -> str:
     return f"topic {names[0]}" + (f" and {len(names) - 1} more" if names[1:] else "")
 
 
@@ -182,8 +185,8 @@ def _group_by_leader(topics: Mapping[str, TopicMetadata]) -> dict[int | None, fr
 
 def _placements(topic: TopicMetadata) -> dict[int, Placement]:
     return {
-        number: Placement(one.leader if one.leader >= 0 else None, frozenset(one.isrs))
-        for number, one in topic.partitions.items()
+        number: Placement(partition.leader if partition.leader >= 0 else None, frozenset(partition.isrs))
+        for number, partition in topic.partitions.items()
     }
 
 

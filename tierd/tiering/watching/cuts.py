@@ -1,6 +1,7 @@
-"""Parts of segments, as files of their own: replicas close their segments at other offsets than the leader before did.
+"""Builds segment files for a part of a segment. Blocking.
 
-Made in a folder of tierd's where nothing else lies; made anew after a crash. Blocking.
+This is needed after a leader change, because replicas roll their segments at different offsets. The files are written
+to a scratch directory and are rebuilt after a crash.
 """
 
 import os
@@ -25,12 +26,11 @@ from tierd.tiering.watching.pin_files import copy_bytes
 
 
 def cut_out(disk: Disk, source: Path, folder: Path, segment: SegmentView, start: int, stop: int) -> SegmentView:
-    """What *segment*, whose files lie in *source*, has of offsets [start, stop), as a segment in *folder*.
+    """Write offsets [start, stop) of *segment*, whose files are in *source*, as a new segment in *folder*.
 
-    Its sparse indexes are not made: the copier makes them out of the batches. Raises CorruptFile when a batch lies
-    across one of them, OSError.
+    The copier builds the offset and time indexes. Raises CorruptFile if a batch spans *start* or *stop*, OSError.
     """
-    _begin(folder)
+    _recreate(folder)
     path = source / names.log_file(segment.base)
     reader = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
@@ -39,9 +39,9 @@ def cut_out(disk: Disk, source: Path, folder: Path, segment: SegmentView, start:
         copy_bytes(disk, reader, position, end, folder / names.log_file(start))
     finally:
         os.close(reader)
-    _aborts(source, folder, segment, start, stop)
-    _epochs(source, folder)
-    _snapshot(source, folder, segment, stop, end)
+    _write_txn_index(source, folder, segment, start, stop)
+    _copy_epochs(source, folder)
+    _write_snapshot(source, folder, segment, stop, end)
     return SegmentView(
         base=start,
         next_base=stop,
@@ -52,80 +52,90 @@ def cut_out(disk: Disk, source: Path, folder: Path, segment: SegmentView, start:
 
 
 def shorten(disk: Disk, folder: Path, segment: SegmentView, stop: int) -> None:
-    """Put what *segment* has below offset *stop* in its place in *folder*, durably; the log last, so that it can be
-    done again after a crash. No file is written into: it may be Kafka's. Raises as `cut_out`, DiskFull."""
-    made = folder.with_name(f"{folder.name}{names.TMP}")
+    """Durably replace *segment* in *folder* with its part before offset *stop*.
+
+    Files are replaced, never modified, because they may be linked to Kafka's. The log is replaced last, so the
+    operation can be repeated after a crash. Raises CorruptFile, DiskFull, OSError.
+    """
+    scratch = folder.with_name(f"{folder.name}{names.TMP}")
     try:
-        cut_out(disk, folder, made, segment, segment.base, stop)
-        disk.set_mtime(made / names.log_file(segment.base), segment.append_ms)
+        cut_out(disk, folder, scratch, segment, segment.base, stop)
+        disk.set_mtime(scratch / names.log_file(segment.base), segment.append_ms)
         files = (names.index_file, names.time_index_file, names.txn_index_file, names.log_file)
         for name in (names.snapshot_file(stop), *(file(segment.base) for file in files)):
-            if (made / name).exists():
-                disk.fsync_file(made / name)
-                disk.replace(made / name, folder / name)
+            if (scratch / name).exists():
+                disk.fsync_file(scratch / name)
+                disk.replace(scratch / name, folder / name)
             elif (folder / name).exists():
                 disk.unlink(folder / name)
             disk.fsync_dir(folder)
     finally:
-        shutil.rmtree(made, ignore_errors=True)
+        shutil.rmtree(scratch, ignore_errors=True)
 
 
 def fetch_good_part(
-    bucket: Bucket, disk: Disk, source: Path, folder: Path, torn: RemoteSegment, stop: int, before: RemoteSegment | None
+    bucket: Bucket,
+    disk: Disk,
+    source: Path,
+    folder: Path,
+    diverged: RemoteSegment,
+    stop: int,
+    before: RemoteSegment | None,
 ) -> SegmentView:
-    """The records of *torn* below offset *stop*, out of the bucket, as a segment in *folder*.
+    """Download the records of *diverged* before offset *stop*, as a segment in *folder*.
 
-    *source* has the leader's epochs; *before*: the segment that ends where this one begins. Raises NotFound,
-    CorruptFile, KeyMissing, RemoteUnavailable, DiskFull, OSError.
+    *source* has the leader epoch checkpoint. *before* is the preceding segment, if any. Raises NotFound, CorruptFile,
+    KeyMissing, RemoteUnavailable, DiskFull, OSError.
     """
-    _begin(folder)
-    piece = piece_below(bucket, torn, stop)
-    pieces = [piece] if before is None else [whole(before), piece]
-    fetch_segment(bucket, disk, folder, pieces, len(pieces) - 1, lambda _: None)
-    _epochs(source, folder)
+    _recreate(folder)
+    prefix = piece_below(bucket, diverged, stop)
+    prefixes = [prefix] if before is None else [whole(before), prefix]
+    fetch_segment(bucket, disk, folder, prefixes, len(prefixes) - 1, lambda _: None)
+    _copy_epochs(source, folder)
     return SegmentView(
-        base=torn.base,
+        base=diverged.base,
         next_base=stop,
-        size_bytes=piece.size_bytes,
-        largest_timestamp_ms=torn.largest_timestamp_ms,
-        append_ms=torn.append_ms,
+        size_bytes=prefix.size_bytes,
+        largest_timestamp_ms=diverged.largest_timestamp_ms,
+        append_ms=diverged.append_ms,
     )
 
 
-def _begin(folder: Path) -> None:
+def _recreate(folder: Path) -> None:
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(parents=True)
 
 
 def _position(fd: int, segment: SegmentView, start: int, where: str) -> int:
-    """Where the first batch lies that begins at or behind *start*."""
+    """Return the position of the first batch that starts at or after offset *start*."""
     position = 0
     while position < segment.size_bytes:
         header = read_header(fd, position, where)
         if header.base_offset >= start:
             return position
         if header.next_offset > start:
-            raise CorruptFile(where, position, f"a batch lies across {start}, where a segment of the bucket ends")
+            raise CorruptFile(where, position, f"a batch spans offset {start}, where a remote segment ends")
         position += header.size_bytes
     return position
 
 
-def _snapshot(source: Path, folder: Path, segment: SegmentView, stop: int, size_bytes: int) -> None:
-    """The producers at *stop*, which lies *size_bytes* into the segment: the part alone would not tell them."""
+def _write_snapshot(source: Path, folder: Path, segment: SegmentView, stop: int, size_bytes: int) -> None:
+    """Write the producer snapshot for *stop*, which is at byte *size_bytes*. It cannot be derived from the part
+    alone."""
     before = replace(segment, next_base=stop, size_bytes=size_bytes)
     (folder / names.snapshot_file(stop)).write_bytes(snapshot_at(source, [before], stop))
 
 
-def _aborts(source: Path, folder: Path, segment: SegmentView, start: int, stop: int) -> None:
+def _write_txn_index(source: Path, folder: Path, segment: SegmentView, start: int, stop: int) -> None:
     path = source / names.txn_index_file(segment.base)
     if not path.exists():
         return
     entries = AbortedEntries.from_bytes(path.read_bytes(), segment.base, str(path), segment.next_base)
-    left = [one for one in entries.since(start) if one.marker_offset < stop]
-    if left:  # else there is no such file
-        (folder / names.txn_index_file(start)).write_bytes(encode_txn_index(left))
+    in_range = [entry for entry in entries.since(start) if entry.marker_offset < stop]
+    if in_range:  # Kafka writes no empty transaction index
+        (folder / names.txn_index_file(start)).write_bytes(encode_txn_index(in_range))
 
 
-def _epochs(source: Path, folder: Path) -> None:
+def _copy_epochs(source: Path, folder: Path) -> None:
     if (source / EPOCHS_FILE).exists():
         shutil.copyfile(source / EPOCHS_FILE, folder / EPOCHS_FILE)

@@ -1,6 +1,7 @@
-"""Puts pinned records into the bucket that their partition's leader does not have. Blocking.
+"""Uploads pinned records that the partition's leader will not upload (remote/LAYOUT.md, "Filling in").
 
-(remote/LAYOUT.md, "Filling in")
+This happens if the leader's tierd was down for longer than Kafka's retention, if a partition was reassigned or deleted
+during a bucket outage, or if the cluster is gone.
 """
 
 import logging
@@ -32,68 +33,71 @@ from tierd.tiering.watching.views import view_of
 
 log = logging.getLogger(__name__)
 
-_A_TURN, _A_TURN_BYTES = 64, 256 * MIB
-"""Segments for one change of the head: after each its leader lists the partition again."""
+_MAX_BATCH_SEGMENTS, _MAX_BATCH_BYTES = 64, 256 * MIB
+"""The limits for one head update. The leader lists the partition again after each update."""
 
 
 @dataclass(frozen=True, slots=True)
 class Filler:
-    """For one partition. Both methods raise TierdError and OSError; calling them again goes on where that was."""
+    """Fills the gaps of one partition. Blocking. Both methods raise TierdError or OSError, and resume if called
+    again."""
 
     state: TierState
     parts: CopierParts
     disk: Disk
     folder: Path
-    """For parts of segments."""
+    """Scratch directory for partial segments."""
     on_copied: Callable[[int], None]
-    """Told the bytes of each segment."""
+    """Receives the size of each uploaded segment."""
     name: TopicPartition
     part: PartitionId
 
-    def fill(self, stock: Stock, *, beyond_end: bool) -> None:
-        """Copy what is `lacking` of *stock*, all of which is stable."""
+    def fill(self, pinned: Stock, *, beyond_end: bool) -> None:
+        """Upload the `missing_ranges` of *pinned*, all of whose segments must be stable."""
         bucket, part = self.state.bucket, self.part
         stored = read_head(bucket.store, bucket.keys, self.name.topic, part.topic_id, part.partition)
-        head = self._first_head(stock.closed[0].base) if stored is None else stored.head
-        while missing := lacking(head, stock.spans, beyond_end=beyond_end):
-            head = self._turn(head, stock, missing[0])
+        head = self._first_head(pinned.closed[0].base) if stored is None else stored.head
+        while missing := lacking(head, pinned.spans, beyond_end=beyond_end):
+            head = self._fill_batch(head, pinned, missing[0])
         shutil.rmtree(self.folder, ignore_errors=True)
 
-    def record(self, head: Head, given_up: Sequence[Gap]) -> None:
-        """Say in the head why these offsets are missing, as far as they are."""
-        self._change(head, lambda now: with_gaps(now, given_up))
+    def record(self, head: Head, dropped: Sequence[Gap]) -> None:
+        """Record in the head why the *dropped* offsets are missing, to the extent that they still are."""
+        self._update_head(head, lambda current: with_gaps(current, dropped))
 
-    def _turn(self, head: Head, stock: Stock, span: Span) -> Head:
-        if span[0] < head.log_start:  # first: whatever lies below log start is deleted
-            return self._change(head, lambda now: reaching_back(now, span[0]))
+    def _fill_batch(self, head: Head, pinned: Stock, span: Span) -> Head:
+        if span[0] < head.log_start:  # lower the log start offset first, or the uploads would be deleted
+            return self._update_head(head, lambda current: reaching_back(current, span[0]))
         entries: list[HeadEntry] = []
-        for piece in self._pieces(stock, span):
+        for piece in self._trimmed_segments(pinned, span):
             entries.append(self._copy(piece, head))
             self.on_copied(entries[-1].size_bytes)
-            if len(entries) == _A_TURN or sum(one.size_bytes for one in entries) >= _A_TURN_BYTES:
+            if len(entries) == _MAX_BATCH_SEGMENTS or sum(entry.size_bytes for entry in entries) >= _MAX_BATCH_BYTES:
                 break
-        facts = {"partition": str(self.name), "start": span[0], "stop": entries[-1].next_base}
-        log.info("records that the leader does not have are copied from here", extra=facts)
-        # A leader that has come meanwhile has judged them by itself, and may have begun to delete them.
-        return self._change(head, lambda now: with_entries(now, entries if now.epoch == head.epoch else ()))
+        fields = {"partition": str(self.name), "start": span[0], "stop": entries[-1].next_base}
+        log.info("uploaded pinned records that the leader does not have", extra=fields)
+        # A new leader has made its own decision about these segments, and may have started to delete them.
+        return self._update_head(
+            head, lambda current: with_entries(current, entries if current.epoch == head.epoch else ())
+        )
 
-    def _pieces(self, stock: Stock, span: Span) -> Iterator[Stock]:
-        """The segments over *span*, cut to fit; each is good until the next one is asked for."""
+    def _trimmed_segments(self, pinned: Stock, span: Span) -> Iterator[Stock]:
+        """Yield the segments that cover *span*, trimmed to fit. Each is valid until the next one is requested."""
         start, end = span
-        for segment in stock.closed:
+        for segment in pinned.closed:
             stop = min(segment.next_base, end)
             if not segment.base <= start < stop:
                 continue
             if (start, stop) == (segment.base, segment.next_base):
-                yield Stock(stock.directory, (segment,))
+                yield Stock(pinned.directory, (segment,))
             else:
-                yield Stock(self.folder, (cut_out(self.disk, stock.directory, self.folder, segment, start, stop),))
+                yield Stock(self.folder, (cut_out(self.disk, pinned.directory, self.folder, segment, start, stop),))
             start = stop
 
     def _copy(self, piece: Stock, head: Head) -> HeadEntry:
-        """No catalog remembers it: the leader takes in what is committed, and sweeps what is not."""
+        """Upload without a catalog row. The leader loads committed segments and sweeps incomplete ones."""
         state, (segment,) = self.state, piece.closed
-        self._require_alive(piece.directory, segment, head)
+        self._require_not_divergent(piece.directory, segment, head)
         ends = Ends(high_watermark=segment.next_base, last_stable=segment.next_base, leader_epoch=head.epoch)
         settings = state.options.topics.resolve(self.name.topic, adopted=True)
         with closing(Catalog.open(Path(":memory:"))) as scratch:
@@ -106,13 +110,13 @@ class Filler:
             )
             return entry_of(copier.run())
 
-    def _require_alive(self, directory: Path, segment: SegmentView, head: Head) -> None:
+    def _require_not_divergent(self, directory: Path, segment: SegmentView, head: Head) -> None:
         last = last_record(directory, segment)
         if last is not None and is_dead(head.lineage, *last):
-            raise TierdError(f"an unclean election has dropped records of segment {segment.base}")
+            raise TierdError(f"segment {segment.base} has records that an unclean leader election discarded")
 
     def _first_head(self, start: int) -> Head:
-        """Of a partition that no leader has written of: any leader's epoch is above this one."""
+        """Create the head of a partition that no leader has written. Its epoch is below every leader epoch."""
         head = Head(
             topic=self.name.topic,
             topic_id=self.part.topic_id,
@@ -124,15 +128,17 @@ class Filler:
             log_start=start,
             begun_at=start,
         )
-        return self._change(head, lambda now: now)
+        return self._update_head(head, lambda current: current)
 
-    def _change(self, head: Head, change: Callable[[Head], Head]) -> Head:
-        """Of the head as it is now, or of *head* where there is none. By the new incarnation its leader notices it."""
+    def _update_head(self, head: Head, change: Callable[[Head], Head]) -> Head:
+        """Apply *change* to the current head, or to *head* if there is none. The new incarnation alerts the leader."""
 
-        def changed(now: Head | None) -> Head:
-            if now is not None and now.node is None:
-                raise ClaimLost(f"{self.name}: its head was not written beside a Kafka broker")
-            return replace(change(now or head), incarnation=Uuid(os.urandom(16)), updated_ms=self.state.clock.now_ms())
+        def changed(current: Head | None) -> Head:
+            if current is not None and current.node is None:
+                raise ClaimLost(f"{self.name}: the partition's head was not written in watch mode")
+            return replace(
+                change(current or head), incarnation=Uuid(os.urandom(16)), updated_ms=self.state.clock.now_ms()
+            )
 
         store, keys = self.state.bucket.store, self.state.bucket.keys
         return update_head(

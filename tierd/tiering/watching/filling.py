@@ -26,21 +26,25 @@ from tierd.tiering.watching.pins import Pins
 log = logging.getLogger(__name__)
 
 
-class _Wait(Enum):
-    """For how many exchanges through the bucket a hole is left alone, at least and at most: several tierds may have its
-    records, one of them is enough, and any of them comes before one that has given them up."""
+class _Delay(Enum):
+    """The minimum and maximum delay before acting on a gap, in rounds of head write and bucket scan.
+
+    The delay is random because several instances may have the records and one upload is enough. Filling comes before
+    recording a loss, so that an instance that has the records acts before one that dropped them.
+    """
 
     TO_FILL = (1, 3)
     TO_RECORD = (4, 5)
 
 
-_Hole = tuple[PartitionId, int, _Wait]
-"""With its first offset."""
+_GapKey = tuple[PartitionId, int, _Delay]
+"""The partition, the first offset of the gap, and the action."""
 
 
 @dataclass(slots=True)
 class Filling:
-    """`look` again and again; what fails is tried again after the same wait."""
+    """Finds the gaps that this instance can fill or explain. A failure is retried after another delay. Event loop
+    only."""
 
     state: TierState
     known: Known
@@ -49,77 +53,78 @@ class Filling:
     survey: Survey
     filler: Callable[[TopicPartition, PartitionId], Filler]
     between: Callable[[float, float], float] = random.uniform
-    _due_ms: dict[_Hole, float] = field(default_factory=dict)
-    _one: asyncio.Lock = field(default_factory=asyncio.Lock)
+    _due_ms: dict[_GapKey, float] = field(default_factory=dict)
+    _lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     async def look(self) -> None:
         remote, found = self.state.options.remote, self._to_fill() | self._to_record()
         now_ms, exchange_ms = self.state.clock.monotonic_ms(), remote.head_interval_ms + remote.refresh_interval_ms
         self._due_ms = {
-            hole: self._due_ms.get(hole, now_ms + exchange_ms * self.between(*hole[2].value)) for hole in found
+            gap_key: self._due_ms.get(gap_key, now_ms + exchange_ms * self.between(*gap_key[2].value))
+            for gap_key in found
         }
         self.state.failures.retain(Operation.UPLOAD, found)
-        for hole, work in found.items():
-            if self._due_ms[hole] <= now_ms and self._may_copy:
-                del self._due_ms[hole]
+        for gap_key, work in found.items():
+            if self._due_ms[gap_key] <= now_ms and self._may_copy:
+                del self._due_ms[gap_key]
                 try:
-                    await self._do(work)
+                    await self._run_exclusive(work)
                 except (TierdError, OSError) as error:
-                    facts = {"partition": str(hole[0]), "start": hole[1]}
-                    log.warning("what the bucket lacks is not filled in yet: %s", error, extra=facts)
-                    self._record_failure(hole, error)
+                    fields = {"partition": str(gap_key[0]), "start": gap_key[1]}
+                    log.warning("cannot fill a gap in the bucket; will retry: %s", error, extra=fields)
+                    self._record_failure(gap_key, error)
                 else:
-                    self.state.failures.succeeded(Operation.UPLOAD, hole)
+                    self.state.failures.succeeded(Operation.UPLOAD, gap_key)
 
-    def _record_failure(self, hole: _Hole, error: Exception) -> None:
-        part = hole[0]
+    def _record_failure(self, gap_key: _GapKey, error: Exception) -> None:
+        part = gap_key[0]
         name, head = self.pins.names.get(part), self.survey.heads.get(part)
         topic = name.topic if name is not None else head.topic if head is not None else None
-        self.state.failures.failed(Operation.UPLOAD, error, hole, topic=topic, partition=part.partition)
+        self.state.failures.failed(Operation.UPLOAD, error, gap_key, topic=topic, partition=part.partition)
 
     async def now(self) -> None:
-        """For `tierd copy --wait`: without waiting for others. Raises TierdError, OSError."""
+        """Fill all gaps without the delay, for `tierd copy --wait`. Raises TierdError, OSError."""
         for work in self._to_fill().values() if self.state.held else ():
             if not self._may_copy:
-                raise TierdError(f"pinned records wait: {self.state.paused}")
-            await self._do(work)
+                raise TierdError(f"cannot upload pinned records: {self.state.paused}")
+            await self._run_exclusive(work)
 
     def notes(self) -> list[str]:
-        parts = {part for part, _, what in self._due_ms if what is _Wait.TO_FILL}
-        return [f"of {len(parts)} partitions pinned records wait that no leader copies"] if parts else []
+        parts = {part for part, _, action in self._due_ms if action is _Delay.TO_FILL}
+        return [f"{len(parts)} partitions have pinned records that no leader will upload"] if parts else []
 
     @property
     def _may_copy(self) -> bool:
         return self.state.held and self.state.paused is None
 
-    async def _do(self, work: Callable[[], None]) -> None:
-        async with self._one:
+    async def _run_exclusive(self, work: Callable[[], None]) -> None:
+        async with self._lock:
             await self.state.blocking(work)
 
-    def _to_fill(self) -> dict[_Hole, Callable[[], None]]:
-        found: dict[_Hole, Callable[[], None]] = {}
+    def _to_fill(self) -> dict[_GapKey, Callable[[], None]]:
+        found: dict[_GapKey, Callable[[], None]] = {}
         for part, name in self.pins.names.items():
-            stock, head = self.pins.stock(part), self.survey.heads.get(part)
-            if stock is None or not self.known.wants(name.topic):
+            pinned, head = self.pins.stock(part), self.survey.heads.get(part)
+            if pinned is None or not self.known.wants(name.topic):
                 continue
-            stock, left_behind = stock.stable, self.known.is_leaderless(part)
+            pinned, is_leaderless = pinned.stable, self.known.is_leaderless(part)
             if head is None:
-                missing = stock.spans if left_behind else []
+                missing = pinned.spans if is_leaderless else []
             else:
-                missing = lacking(head, stock.spans, beyond_end=left_behind)
+                missing = lacking(head, pinned.spans, beyond_end=is_leaderless)
             if missing:
-                found[part, missing[0][0], _Wait.TO_FILL] = partial(
-                    self.filler(name, part).fill, stock, beyond_end=left_behind
+                found[part, missing[0][0], _Delay.TO_FILL] = partial(
+                    self.filler(name, part).fill, pinned, beyond_end=is_leaderless
                 )
         return found
 
-    def _to_record(self) -> dict[_Hole, Callable[[], None]]:
-        found: dict[_Hole, Callable[[], None]] = {}
+    def _to_record(self) -> dict[_GapKey, Callable[[], None]]:
+        found: dict[_GapKey, Callable[[], None]] = {}
         for part, head in self.survey.heads.items() if self.given_up else ():
             gaps = self.given_up.of(part)
             if missing := unrecorded(head, gaps):
                 filler = self.filler(TopicPartition(head.topic, head.partition), part)
-                found[part, missing[0].start, _Wait.TO_RECORD] = partial(filler.record, head, gaps)
-            elif gaps and max(gap.stop for gap in gaps) <= (head.copied_to or 0):
+                found[part, missing[0].start, _Delay.TO_RECORD] = partial(filler.record, head, gaps)
+            elif gaps and max(dropped.stop for dropped in gaps) <= (head.copied_to or 0):
                 self.given_up.forget(part)
         return found

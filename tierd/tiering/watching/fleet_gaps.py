@@ -1,4 +1,4 @@
-"""`tierd gaps` beside a Kafka cluster: also of partitions that another broker leads, or none any more."""
+"""`tierd gaps` in watch mode, which also covers partitions that another broker leads or that have no leader."""
 
 from collections.abc import Callable, Iterator
 
@@ -13,7 +13,7 @@ from tierd.tiering.watching.filler import Filler
 
 
 class FleetGaps(Gaps):
-    """Of those it goes by the heads, as the last look at the bucket has shown them. Loop thread only."""
+    """For partitions that are not led here, uses the heads from the last bucket scan. Event loop only."""
 
     def __init__(
         self,
@@ -24,14 +24,14 @@ class FleetGaps(Gaps):
         filler: Callable[[TopicPartition, PartitionId], Filler],
     ) -> None:
         super().__init__(state, copying, publisher)
-        self._survey = survey
+        self._inventory = survey
         self._filler = filler
 
     async def known(self) -> tuple[GapRow, ...]:
         rows = list(await super().known())
-        for _, head in self._others():
+        for _, head in self._unled_heads():
             rows += [accepted_row(head.topic, head.partition, gap) for gap in head.gaps]
-            rows += [open_row(head.topic, head.partition, one) for one in _open(head)]
+            rows += [open_row(head.topic, head.partition, span) for span in _open_gaps(head)]
         return tuple(rows)
 
     async def accept(
@@ -40,22 +40,22 @@ class FleetGaps(Gaps):
         name, now_ms = TopicPartition(topic, partition), self._state.clock.now_ms()
         found = [
             (part, head)
-            for part, head in self._others()
-            if (head.topic, head.partition) == (topic, partition) and _open(head)
+            for part, head in self._unled_heads()
+            if (head.topic, head.partition) == (topic, partition) and _open_gaps(head)
         ]
         if not found:
             return await super().accept(topic, partition, start, stop, who=who, why=why, dry=dry)
-        part, head = found[0]  # of topics that had one name, one after the other
-        missing = chosen(_open(head), start, stop, str(name))
-        gaps = [Gap(start=one.start, stop=one.stop, reason=why, who=who, accepted_ms=now_ms) for one in missing]
+        part, head = found[0]  # topics that shared a name are handled one per call
+        missing = chosen(_open_gaps(head), start, stop, str(name))
+        gaps = [Gap(start=span.start, stop=span.stop, reason=why, who=who, accepted_ms=now_ms) for span in missing]
         if not dry:
             await self._state.blocking(lambda: self._filler(name, part).record(head, gaps))
         return tuple(accepted_row(topic, partition, gap) for gap in gaps)
 
-    def _others(self) -> Iterator[tuple[PartitionId, Head]]:
-        return ((part, head) for part, head in self._survey.heads.items() if not self._state.ownership.owns(part))
+    def _unled_heads(self) -> Iterator[tuple[PartitionId, Head]]:
+        return ((part, head) for part, head in self._inventory.heads.items() if not self._state.ownership.owns(part))
 
 
-def _open(head: Head) -> list[Missing]:
-    there = [(entry.base, entry.next_base) for entry in head.entries]
-    return still_open(holes(there, head.log_start, head.copied_to or 0), head.gaps)
+def _open_gaps(head: Head) -> list[Missing]:
+    present = [(entry.base, entry.next_base) for entry in head.entries]
+    return still_open(holes(present, head.log_start, head.copied_to or 0), head.gaps)

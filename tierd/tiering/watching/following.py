@@ -1,7 +1,7 @@
-"""The stages in which a Kafka broker is followed, and what follows from each. Loop thread only.
+"""The stages of watch mode: pin segments, poll the cluster, upload as leader, and fill gaps. Event loop only.
 
-`keep` needs the disk alone, `ask` the cluster, `lead` and `fill` the bucket. Each has a task of its own and wakes the
-next one, so that a bucket or a cluster that hangs never keeps a segment from being pinned.
+Pinning needs only the disk, polling needs the cluster, and the last two stages need the bucket. Each stage runs in its
+own task and wakes the next, so an unresponsive bucket or cluster never delays pinning.
 """
 
 import asyncio
@@ -33,7 +33,7 @@ Step = Callable[[], Awaitable[object]]
 
 @dataclass(slots=True)
 class Following:
-    """Nothing that is expected to fail ends a stage: the next round tries again."""
+    """Runs the stages. An expected error does not end a stage; the next round retries."""
 
     known: Known
     keeping: Keeping
@@ -43,32 +43,35 @@ class Following:
     ids: IdResolver
     unarchived: UnarchivedPartitions
     telling: Telling = field(default_factory=Telling)
-    """Of what the broker's process serves."""
+    """Changes to send to the broker process."""
     asked: asyncio.Event = field(default_factory=asyncio.Event)
     """Wakes the stages that need the bucket."""
-    _one_question: asyncio.Lock = field(default_factory=asyncio.Lock)
+    _polling: asyncio.Lock = field(default_factory=asyncio.Lock)
     _resolving: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     async def run(self, pause: Step, after_lead: Step) -> None:
-        """Until it is cancelled, with a *pause* between two looks at the disk. Raises what nobody expected."""
-        kept, asked, led = asyncio.Event(), self.asked, asyncio.Event()
+        """Run until cancelled, awaiting *pause* between disk scans. Unexpected errors are propagated."""
+        pinned, asked, led = asyncio.Event(), self.asked, asyncio.Event()
         await self.keep()
-        kept.set()
+        pinned.set()
         async with asyncio.TaskGroup() as stages:
-            stages.create_task(_stage(pause, [self.keep], kept))
-            stages.create_task(_stage(partial(_turn, kept), [self.ask], asked))
-            stages.create_task(_stage(partial(_turn, asked), [self.resolve_ids, self.leading.lead, after_lead], led))
-            stages.create_task(_stage(partial(_turn, led), [self.filling.look]))
+            stages.create_task(_run_stage(pause, [self.keep], pinned))
+            stages.create_task(_run_stage(partial(_wait_and_clear, pinned), [self.ask], asked))
+            stages.create_task(
+                _run_stage(partial(_wait_and_clear, asked), [self.resolve_ids, self.leading.lead, after_lead], led)
+            )
+            stages.create_task(_run_stage(partial(_wait_and_clear, led), [self.filling.look]))
 
     async def look(self) -> None:
-        """Now, one after the other: the copier sees all that has closed so far."""
+        """Run the stages up to leadership once, in order, so that the copier sees every segment closed so far."""
         await self.keep()
         await self.ask()
         await self.resolve_ids()
         await self.leading.lead()
 
     async def catch_up(self) -> None:
-        """Like `look`, but wait briefly for partitions in a transient state, then report those that remain in it."""
+        """Like `run_once`, but wait briefly for partitions in a transient state, then report those that remain in
+        it."""
         for attempt in range(_CATCH_UP_ATTEMPTS):
             await asyncio.sleep(_CATCH_UP_PAUSE_S if attempt else 0)
             await self.look()
@@ -86,9 +89,9 @@ class Following:
         await self.asking.aside(partial(self.keeping.look, dict(self.asking.book.known)))
 
     async def ask(self) -> None:
-        async with self._one_question:
+        async with self._polling:
             await self.asking.ask(lambda: self.leading.to_ask() | self.keeping.pins.unsure_ends.keys())
-            # Without a head only the cluster can say whether the topic is one to archive.
+            # Without a head, only the cluster can tell whether the topic should be archived.
             await self.asking.read_ends(self.keeping.pins.unsure_ends.keys() & self.leading.survey.heads.keys())
             self.leading.resign()
             if self.keeping.ripe(self.asking.book.known):
@@ -97,13 +100,13 @@ class Following:
             self.unarchived.refresh()
 
     async def tail(self, parts: Iterable[PartitionId]) -> dict[PartitionId, Ends]:
-        """The ends of *parts* that have moved; the caller tells the broker's process."""
+        """Return the end offsets of *parts* that have advanced. The caller sends them to the broker process."""
         moved = await self.asking.moved(parts)
         self.telling.moved(moved)
         return moved
 
     def _followed(self) -> Iterator[FollowedPartition]:
-        """Replicas that can be served. Of one that has fallen behind the bucket has more."""
+        """Yield the replicas that can be served. For one that is out of sync, the bucket has more data."""
         for part, replica in self.known.replicas.items():
             ends = self.asking.book.known.get(part)
             if ends is not None and self.known.is_current(replica):
@@ -120,18 +123,18 @@ class Following:
         return [*self.hindrances(), *(note for source in sources for note in source.notes())]
 
 
-async def _turn(woken: asyncio.Event) -> None:
+async def _wait_and_clear(woken: asyncio.Event) -> None:
     await woken.wait()
     woken.clear()
 
 
-async def _stage(wait: Step, steps: list[Step], done: asyncio.Event | None = None) -> None:
+async def _run_stage(wait: Step, steps: list[Step], done: asyncio.Event | None = None) -> None:
     while True:
         await wait()
         try:
             for step in steps:
                 await step()
         except DiskFull as error:
-            log.warning("the archive waits for room in the state directory: %s", error)
+            log.warning("archiving is suspended until the state directory has free space: %s", error)
         if done is not None:
             done.set()

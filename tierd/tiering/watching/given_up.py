@@ -7,15 +7,18 @@ from tierd.remote.heads import Gap
 from tierd.tiering.catalog import Catalog
 from tierd.tiering.dropped import DroppedOffsets
 
-_KEY = "given_up"
+_DROPPED_KEY = "given_up"
 
 
 class GivenUp:
-    """Any thread. Changes are durable when they return, and raise DiskFull."""
+    """Offsets whose pins were dropped for lack of space, kept until the bucket has them or records the loss.
+
+    Thread-safe. Changes are durable on return, and may raise DiskFull.
+    """
 
     def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog
-        self._offsets = DroppedOffsets(catalog.get(_KEY))
+        self._offsets = DroppedOffsets(catalog.get(_DROPPED_KEY))
         self._lock = threading.Lock()
 
     def __bool__(self) -> bool:
@@ -26,12 +29,12 @@ class GivenUp:
 
     def add(self, part: PartitionId, gap: Gap) -> None:
         with self._lock:
-            self._keep(self._offsets.with_one(part, gap))
+            self._save(self._offsets.with_one(part, gap))
 
     def forget(self, part: PartitionId) -> None:
         with self._lock:
-            self._keep(self._offsets.without(part))
+            self._save(self._offsets.without(part))
 
-    def _keep(self, text: str) -> None:
-        self._catalog.put(_KEY, text)
+    def _save(self, text: str) -> None:
+        self._catalog.put(_DROPPED_KEY, text)
         self._offsets.now(text)

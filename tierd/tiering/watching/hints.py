@@ -1,7 +1,7 @@
-"""Shortens the wait for the next scan: the system tells when files come into Kafka's log directories.
+"""Uses inotify to trigger a scan early when files are created in Kafka's log directories.
 
-It tells nothing reliably (limits, queues that run over, directories that were away at the start), so only scans decide
-what is there. Loop thread only; the observer has threads of its own.
+Notifications are unreliable because of watch limits, queue overflows and directories that were offline at startup, so
+only scans determine what exists. Event loop only; the observer has its own threads.
 """
 
 import asyncio
@@ -16,52 +16,55 @@ from watchdog.observers import Observer
 log = logging.getLogger(__name__)
 
 GATHER_S = 1.0
-"""After the first event: of very many partitions one rolls all the time, and a scan looks at all of them."""
+"""The delay after the first event. With many partitions, rolls are continuous, and each scan covers all of them."""
 
-_LIMITS = {
-    errno.ENOSPC: "raise fs.inotify.max_user_watches, each partition takes one",
+_LIMIT_HINTS = {
+    errno.ENOSPC: "raise fs.inotify.max_user_watches; each partition needs one watch",
     errno.EMFILE: "raise fs.inotify.max_user_instances",
 }
 
 
 class Hints(FileSystemEventHandler):
-    """`start` it once, `wait` between two scans."""
+    """Call `start` once, and `wait` between scans."""
 
     def __init__(self, log_dirs: Iterable[Path], *, gather_s: float = GATHER_S) -> None:
         self._gather_s = gather_s
         self._loop = asyncio.get_running_loop()
-        self._some = asyncio.Event()
+        self._created = asyncio.Event()
         self._log_dirs = tuple(log_dirs)
         self._observer = Observer()
 
     async def start(self) -> None:
-        """In a thread: a watch for each partition takes its time. What cannot be watched is said once."""
+        """Add the watches in a thread, because that is slow with many partitions. Failures are logged once."""
         await asyncio.to_thread(self._start)
 
     def _start(self) -> None:
         self._observer.start()
         for log_dir in self._log_dirs:
-            try:  # nobody wants to hear of each write
+            try:  # writes are not of interest
                 self._observer.schedule(
                     self, str(log_dir), recursive=True, event_filter=[FileCreatedEvent, DirCreatedEvent]
                 )
             except OSError as error:
-                facts = {"log_dir": str(log_dir), "why": str(error), "hint": _LIMITS.get(error.errno or 0, "")}
-                log.warning("new segments are only found by looking now and again", extra=facts)
+                fields = {"log_dir": str(log_dir), "why": str(error), "hint": _LIMIT_HINTS.get(error.errno or 0, "")}
+                log.warning(
+                    "cannot watch a log directory with inotify; new segments are found only by periodic scans",
+                    extra=fields,
+                )
 
     def on_any_event(self, event: FileSystemEvent) -> None:
-        """In the observer's thread."""
-        self._loop.call_soon_threadsafe(self._some.set)
+        """Runs in the observer's thread."""
+        self._loop.call_soon_threadsafe(self._created.set)
 
     async def wait(self, longest_s: float) -> bool:
-        """True soon after something has come since the last call, False after *longest_s*."""
+        """Return True shortly after a file has been created since the last call, or False after *longest_s*."""
         try:
             async with asyncio.timeout(longest_s):
-                await self._some.wait()
+                await self._created.wait()
         except TimeoutError:
             return False
         await asyncio.sleep(min(self._gather_s, longest_s))
-        self._some.clear()
+        self._created.clear()
         return True
 
     async def close(self) -> None:

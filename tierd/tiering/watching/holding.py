@@ -1,4 +1,4 @@
-"""Two ways to keep a file that somebody else is about to delete: a hard link, or a descriptor that stays open."""
+"""The two ways to preserve a file that Kafka is about to delete: a hard link or an open descriptor."""
 
 import errno
 import os
@@ -11,14 +11,14 @@ from tierd.storage import names
 from tierd.storage.folders import make_folder
 from tierd.storage.names import Suffix
 
-_TRY = "link-try"
+_PROBE_NAME = "link-try"
 
 
 class Holder(Protocol):
     def hold(self, source: Path, target: Path) -> None:
-        """Have the content of *source* as *target*, whatever was there, and whatever becomes of *source*.
+        """Make the content of *source* available as *target*, replacing it, even after *source* is deleted.
 
-        Raises FileNotFoundError when there is no *source*, DiskFull, OSError.
+        Raises FileNotFoundError if *source* does not exist, DiskFull, OSError.
         """
 
     def drop(self, target: Path) -> None:
@@ -26,7 +26,7 @@ class Holder(Protocol):
 
 
 class Links:
-    """They last over restarts and power cuts."""
+    """Hard links, which survive restarts and power failures."""
 
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
@@ -38,17 +38,19 @@ class Links:
         except FileExistsError:
             if os.path.samefile(source, target):
                 return
-        beside = _beside(self._disk, target)
-        self._disk.link_new(source, beside)
-        self._disk.replace(beside, target)
+        temporary = _temporary_path(self._disk, target)
+        self._disk.link_new(source, temporary)
+        self._disk.replace(temporary, target)
 
     def drop(self, target: Path) -> None:
         self._disk.unlink(target)
 
 
 class Descriptors:
-    """For where the system allows no links: they end with this process. Of a segment only the log takes one; the small
-    files beside it are copied."""
+    """Open descriptors, for systems that do not allow hard links. They are lost when the process exits.
+
+    Only a `.log` file needs a descriptor. The small files of a segment are copied.
+    """
 
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
@@ -60,79 +62,81 @@ class Descriptors:
             return
         content = source.read_bytes()
         if not target.exists() or target.read_bytes() != content:
-            beside = _beside(self._disk, target)
-            self._disk.write_new(beside, content)
-            self._disk.replace(beside, target)
+            temporary = _temporary_path(self._disk, target)
+            self._disk.write_new(temporary, content)
+            self._disk.replace(temporary, target)
 
     def _keep_open(self, source: Path, target: Path) -> None:
         if target.exists() and os.path.samefile(source, target):
             return
         fd = os.open(source, os.O_RDONLY | os.O_CLOEXEC)
-        beside = _beside(self._disk, target)
+        temporary = _temporary_path(self._disk, target)
         try:
-            os.symlink(f"/proc/{os.getpid()}/fd/{fd}", beside)  # of use to this run alone: nothing of it must last
-            self._disk.replace(beside, target)
+            os.symlink(
+                f"/proc/{os.getpid()}/fd/{fd}", temporary
+            )  # valid only in this process, so it need not be durable
+            self._disk.replace(temporary, target)
         except BaseException:
             os.close(fd)
             raise
-        self._let_go(target)
+        self._close_descriptor(target)
         self._open[target] = fd
 
     def drop(self, target: Path) -> None:
         self._disk.unlink(target)
-        self._let_go(target)
+        self._close_descriptor(target)
 
-    def _let_go(self, target: Path) -> None:
+    def _close_descriptor(self, target: Path) -> None:
         if (fd := self._open.pop(target, None)) is not None:
             os.close(fd)
 
     def close(self) -> None:
         for target in list(self._open):
-            self._let_go(target)
+            self._close_descriptor(target)
 
 
-def _beside(disk: Disk, target: Path) -> Path:
-    """A free name on the way to *target*."""
-    beside = target.with_name(f"{target.name}{names.TMP}")
-    if os.path.lexists(beside):
-        disk.unlink(beside)
-    return beside
+def _temporary_path(disk: Disk, target: Path) -> Path:
+    """Return an unused temporary name for *target*."""
+    temporary = target.with_name(f"{target.name}{names.TMP}")
+    if os.path.lexists(temporary):
+        disk.unlink(temporary)
+    return temporary
 
 
 def why_no_links(disk: Disk, log_dir: Path, pin_dir: Path) -> str | None:
-    """Try to link one of Kafka's files from *log_dir* into *pin_dir*; None when it works, else why not and what to do.
+    """Try to link a file from *log_dir* into *pin_dir*. Return None on success, else the cause and the remedy.
 
     Raises DiskFull.
     """
-    source, target = log_dir / names.META_PROPERTIES, pin_dir / _TRY
+    source, target = log_dir / names.META_PROPERTIES, pin_dir / _PROBE_NAME
     try:
         make_folder(disk, pin_dir)
         if os.path.lexists(target):
-            disk.unlink(target)  # of a start that was cut short
+            disk.unlink(target)  # left by an interrupted startup
         disk.link_new(source, target)
         disk.unlink(target)
     except DiskFull:
         raise
     except OSError as error:
-        return f"{log_dir}: no hard link in {pin_dir} can be made: {_explained(error, log_dir, pin_dir)}"
+        return f"cannot create a hard link from {log_dir} in {pin_dir}: {_explain_link_error(error, log_dir, pin_dir)}"
     return None
 
 
-def _explained(error: OSError, log_dir: Path, pin_dir: Path) -> str:
+def _explain_link_error(error: OSError, log_dir: Path, pin_dir: Path) -> str:
     if error.errno == errno.EXDEV and os.path.ismount(log_dir):
         return (
-            "the log directory is itself a mount point, so nothing beside it is on its file system. Give Kafka a "
-            "folder of that file system as its log directory, or set watch.pin=descriptors"
+            "the log directory is itself a mount point, so the pin directory is on another file system. Use a "
+            "subdirectory of the mount as Kafka's log directory, or set watch.pin=descriptors"
         )
     if error.errno == errno.EXDEV:
         return (
-            "it is another file system, or another mount of the same one (systemd makes a mount of each path in "
-            "ReadOnlyPaths=, ReadWritePaths= and BindPaths=). Set watch.pin.dir to a place in the same mount, or "
-            "watch.pin=descriptors"
+            "they are on different file systems, or on different mounts of one (systemd creates a mount for each "
+            "path in ReadOnlyPaths=, ReadWritePaths= and BindPaths=). Set watch.pin.dir to a directory on the same "
+            "mount, or set watch.pin=descriptors"
         )
     if error.errno == errno.EPERM:
         return (
-            "the system allows it to the owner of the files alone (fs.protected_hardlinks). Run tierd under Kafka's "
-            "user, or give it CAP_FOWNER, or set watch.pin=descriptors"
+            "only the owner of a file may link it (fs.protected_hardlinks). Run tierd as Kafka's user, grant it "
+            "CAP_FOWNER, or set watch.pin=descriptors"
         )
     return f"{error.strerror} ({error.filename2 or error.filename or pin_dir})"

@@ -1,6 +1,6 @@
-"""What a head lacks of the offsets that a tierd holds, and the head once they are filled in. Pure.
+"""Compares local offset ranges with a partition's head, and builds the head after a gap is filled. No I/O.
 
-(remote/LAYOUT.md, "Filling in")
+See remote/LAYOUT.md, "Filling in".
 """
 
 from collections.abc import Iterable, Sequence
@@ -16,33 +16,38 @@ from tierd.tiering.publish import joined
 
 
 def lacking(head: Head, held: Iterable[Span], *, beyond_end: bool) -> list[Span]:
-    """What of *held* no leader is going to copy: it has gone on behind it. With *beyond_end* also what it has not come
-    to yet."""
-    there = runs([(0, head.released_to), *((entry.base, entry.next_base) for entry in head.entries)])
+    """Return the parts of *held* that the bucket lacks and that the leader has already passed.
+
+    With *beyond_end*, also return those after the remote end offset.
+    """
+    present = runs([(0, head.released_to), *((entry.base, entry.next_base) for entry in head.entries)])
     end = max(head.copied_to or 0, head.log_start)
     return [
-        one for start, stop in runs(held) for one in uncovered(there, start, stop if beyond_end else min(stop, end))
+        span for start, stop in runs(held) for span in uncovered(present, start, stop if beyond_end else min(stop, end))
     ]
 
 
-def unrecorded(head: Head, given_up: Iterable[Gap]) -> tuple[Gap, ...]:
-    """What of *given_up* is missing in the bucket, and the head does not say why."""
+def unrecorded(head: Head, dropped: Iterable[Gap]) -> tuple[Gap, ...]:
+    """Return the parts of *dropped* that are missing from the bucket and not yet recorded as gaps."""
     missing = [
         replace(gap, start=start, stop=stop)
-        for gap in given_up
+        for gap in dropped
         for start, stop in lacking(head, [(gap.start, gap.stop)], beyond_end=False)
     ]
     return still_missing(missing, [(gap.start, gap.stop) for gap in head.gaps])
 
 
-def is_dead(lineage: Sequence[EpochStart], offset: int, epoch: int) -> bool:
-    """Whether an unclean election has dropped a record of *epoch* at *offset*: *lineage* has another one there."""
-    return epoch_at(lineage, offset) not in (None, epoch) and epoch <= lineage[-1].epoch
+def is_dead(history: Sequence[EpochStart], offset: int, epoch: int) -> bool:
+    """Return whether *history* has another leader epoch at *offset*, so that an unclean election discarded the
+    record."""
+    return epoch_at(history, offset) not in (None, epoch) and epoch <= history[-1].epoch
 
 
 def outdated_from(head: Head, epochs: Sequence[EpochStart]) -> int | None:
-    """Where the segments begin that the next leader's tierd will drop, by the *epochs* of a replica that has heard of
-    an election since the head was written."""
+    """Return the offset from which the next leader's tierd will discard remote segments, or None.
+
+    *epochs* come from a local replica, and matter only if it has seen an election since the head was written.
+    """
     start = None
     for entry in reversed(head.entries) if epochs and epochs[-1].epoch > head.epoch else ():
         if entry.epochs and not is_dead(epochs, entry.next_base - 1, entry.epochs[-1].epoch):
@@ -52,27 +57,27 @@ def outdated_from(head: Head, epochs: Sequence[EpochStart]) -> int | None:
 
 
 def reaching_back(head: Head, start: int) -> Head:
-    """The archive begins at *start* at the latest, unless its retention has let that go."""
+    """Lower the log start offset to *start*, unless remote retention has released that offset."""
     if not head.released_to <= start < head.log_start:
         return head
     return replace(head, log_start=start, begun_at=start, copied_to=max(head.copied_to or 0, head.log_start))
 
 
 def with_entries(head: Head, entries: Iterable[HeadEntry]) -> Head:
-    """With those of *entries* of whose offsets it still has none."""
+    """Add those of *entries* whose offsets are still entirely missing."""
     for entry in entries:
         span = (entry.base, entry.next_base)
         if lacking(head, [span], beyond_end=True) == [span]:
             head = replace(
                 head,
-                entries=tuple(sorted((*head.entries, entry), key=lambda one: one.base)),
+                entries=tuple(sorted((*head.entries, entry), key=lambda item: item.base)),
                 copied_to=max(head.copied_to or 0, entry.next_base),
                 gaps=still_missing(head.gaps, [span]),
             )
     return head
 
 
-def with_gaps(head: Head, given_up: Iterable[Gap]) -> Head:
-    """With what is `unrecorded` on record."""
-    gaps = unrecorded(head, given_up)
+def with_gaps(head: Head, dropped: Iterable[Gap]) -> Head:
+    """Add the `unrecorded_gaps` to the head."""
+    gaps = unrecorded(head, dropped)
     return replace(reaching_back(head, gaps[0].start), gaps=joined(head.gaps, gaps)) if gaps else head

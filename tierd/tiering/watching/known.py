@@ -1,4 +1,4 @@
-"""What is known of the broker at this moment: its replicas on the disk, and what the cluster said of them last."""
+"""The current state of the watched broker: its replicas on disk and the latest cluster metadata."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -10,30 +10,28 @@ from tierd.tiering.watching.values import ClusterTopic, Placement, Replica
 
 @dataclass(slots=True)
 class Known:
-    """`Keeping` and `Asking` replace its parts, each as a whole; all questions are pure."""
+    """`PinManager` and `ClusterPoller` each replace whole fields. The methods do no I/O."""
 
     node: int | None
-    """The broker."""
+    """The broker id."""
     compacted_too: bool
-    """Compacted topics are archived."""
     wants: Callable[[str], bool] = lambda _: True
-    """Whether a topic is archived, by its name."""
+    """Returns whether a topic name is selected for archiving."""
     look: Look = field(default_factory=Look)
     topics: Mapping[str, ClusterTopic] = field(default_factory=dict)
     assigned_ids: Mapping[Uuid, Uuid] = field(default_factory=dict)
-    """The id under which a replica is archived, by each of its `local_topic_ids` (see `assigned_ids`)."""
+    """The id under which a replica is archived, by each of its `local_topic_ids` (see `topic_id_resolver`)."""
 
     @property
     def replicas(self) -> Mapping[PartitionId, Replica]:
         return self.look.replicas.by_id
 
     def leads(self, replica: Replica) -> bool:
-        """Whether the broker leads it now."""
         placement = self._placement(replica)
         return placement is not None and placement.leader == self.node
 
     def is_current(self, replica: Replica) -> bool:
-        """Whether no other replica is known to be ahead of it."""
+        """Return whether no other replica is known to be ahead of this one."""
         placement = self._placement(replica)
         return placement is not None and (placement.leader is None or self.node in placement.in_sync)
 
@@ -63,7 +61,7 @@ class Known:
         return self.compacted_too or topic is None or not topic.compacted
 
     def is_leaderless(self, part: PartitionId) -> bool:
-        """Whether no leader is known that archives it: it has none, has left this broker, or the cluster is silent."""
+        """Return whether no known leader archives the partition: it has none, left this broker, or has no metadata."""
         replica = self.replicas.get(part)
         placement = None if replica is None else self._placement(replica)
         return placement is None or placement.leader is None

@@ -1,4 +1,4 @@
-"""Which of the broker's log directories are watched now: disks fail, come back and are replaced. Blocking."""
+"""Tracks which of the broker's log directories are usable, as disks fail, return or are replaced. Blocking."""
 
 import logging
 from collections.abc import Mapping
@@ -17,70 +17,73 @@ log = logging.getLogger(__name__)
 
 
 class LogDirs:
-    """`pins.places` has those that are watched; `renew` before each look at them."""
+    """`pins.pin_dirs` lists the usable directories. Call `refresh` before each scan."""
 
     def __init__(self, places: Mapping[Path, Path], node_id: int, disk: Disk, *, by_links: bool) -> None:
-        """*places*: the pin directory of each log directory.
+        """*places* maps each log directory to its pin directory.
 
-        Raises StartRefused when none can be read, when one is not that broker's or cannot be linked from, or when
-        another tierd is beside it; DiskFull.
+        Raises StartRefused if no directory is readable, or if one belongs to another broker, does not allow hard links
+        or is watched by another tierd. Also raises DiskFull.
         """
-        self._places, self._node_id, self._by_links = places, node_id, by_links
+        self._pin_dirs, self._node_id, self._by_links = places, node_id, by_links
         self._locks: dict[Path, DirectoryLock] = {}
         self.pins = Pins(disk, Links(disk) if by_links else Descriptors(disk))
         self.cluster_id = ""
         """Empty if `meta.properties` has none, as before Kafka 2.4."""
         self.left_out: Mapping[Path, str] = {}
-        """Why, in a sentence."""
-        self._take_up_all(excused=(OSError, CorruptFile))
+        """The error message for each unusable directory."""
+        self._open_all(tolerated=(OSError, CorruptFile))
         if not self._locks:
             raise StartRefused("; ".join(self.left_out.values()))
 
     def renew(self) -> bool:
-        """Forget pins whose disk has gone, and take up what has come; whether anything has."""
+        """Forget the pins on lost disks and open directories that have become usable. Return whether any was opened."""
         for log_dir, lock in list(self._locks.items()):
             if not lock.is_in_place:
-                log.error("a pin directory has gone", extra={"pin_dir": str(self._places[log_dir])})
+                log.error("a pin directory has disappeared", extra={"pin_dir": str(self._pin_dirs[log_dir])})
                 self._locks.pop(log_dir).release()
                 self.pins.abandon(log_dir)
         before = len(self._locks)
-        self._take_up_all(excused=(OSError, CorruptFile, DiskFull, StartRefused))
+        self._open_all(tolerated=(OSError, CorruptFile, DiskFull, StartRefused))
         return len(self._locks) > before
 
-    def _take_up_all(self, excused: tuple[type[Exception], ...]) -> None:
-        left_out = {}
-        for log_dir in (one for one in self._places if one not in self._locks):
+    def _open_all(self, tolerated: tuple[type[Exception], ...]) -> None:
+        unusable = {}
+        for log_dir in (path for path in self._pin_dirs if path not in self._locks):
             try:
-                self._take_up(log_dir)
-            except excused as error:
-                left_out[log_dir] = f"{log_dir} is left out while it is no usable log directory of this broker: {error}"
+                self._open(log_dir)
+            except tolerated as error:
+                unusable[log_dir] = f"cannot use log directory {log_dir}; skipping it until it is usable: {error}"
                 if log_dir not in self.left_out:
-                    log.error("%s", left_out[log_dir])
-        self.left_out = left_out
+                    log.error("%s", unusable[log_dir])
+        self.left_out = unusable
 
-    def _take_up(self, log_dir: Path) -> None:
-        self._require_ours(log_dir / names.META_PROPERTIES)
-        place, disk = self._places[log_dir], self.pins.disk
-        if self._by_links and (why := why_no_links(disk, log_dir, place)) is not None:
-            raise StartRefused(why)
-        make_folder(disk, place)
-        lock = DirectoryLock(place)
+    def _open(self, log_dir: Path) -> None:
+        self._check_identity(log_dir / names.META_PROPERTIES)
+        pin_dir, disk = self._pin_dirs[log_dir], self.pins.disk
+        if self._by_links and (problem := why_no_links(disk, log_dir, pin_dir)) is not None:
+            raise StartRefused(problem)
+        make_folder(disk, pin_dir)
+        lock = DirectoryLock(pin_dir)
         try:
-            self.pins.load(log_dir, place)
+            self.pins.load(log_dir, pin_dir)
         except BaseException:
             lock.release()
             self.pins.abandon(log_dir)
             raise
         self._locks[log_dir] = lock
-        how = "hard links work" if self._by_links else "descriptors are kept open"
-        log.info("pins: %s", how, extra={"log_dir": str(log_dir), "pin_dir": str(place)})
+        method = "using hard links" if self._by_links else "using open descriptors"
+        log.info("pins: %s", method, extra={"log_dir": str(log_dir), "pin_dir": str(pin_dir)})
 
-    def _require_ours(self, path: Path) -> None:
+    def _check_identity(self, path: Path) -> None:
         meta = parse_meta_properties(path.read_bytes(), str(path))
         if meta.node_id not in (None, self._node_id):
-            raise StartRefused(f"{path}: it is of node {meta.node_id}, --node-id says {self._node_id}")
+            raise StartRefused(f"{path} belongs to node {meta.node_id}, but --node-id is {self._node_id}")
         if meta.cluster_id is None:
             return
         if self.cluster_id not in ("", meta.cluster_id):
-            raise StartRefused(f"{path}: it is of cluster {meta.cluster_id}, the others are of {self.cluster_id}")
+            raise StartRefused(
+                f"{path} belongs to cluster {meta.cluster_id}, but the other log directories belong to "
+                f"{self.cluster_id}"
+            )
         self.cluster_id = meta.cluster_id

@@ -1,7 +1,7 @@
-"""What the broker's own files say of ends: while nobody can be asked, and of what a leader says. Blocking.
+"""Reads end offsets from the broker's own files, to replace or cross-check those from a leader. Blocking.
 
-The checkpoints say what was on enough replicas and on this disk; they may be late, never early. Up to where all
-transactions have ended is said by the producer snapshots: each lists those that were open at its offset.
+The checkpoints give the offsets that are replicated and flushed. They may lag but are never ahead. The last stable
+offset comes from the producer snapshots, each of which lists the transactions open at its offset.
 """
 
 import logging
@@ -23,10 +23,10 @@ from tierd.tiering.watching.values import Ends, Replica
 log = logging.getLogger(__name__)
 
 
-def fitting(replicas: Iterable[Replica], told: Mapping[TopicPartition, Ends]) -> dict[PartitionId, Ends]:
-    """The ends that leaders have *told*, of those replicas that have no other records below them than the leader.
+def fitting(replicas: Iterable[Replica], reported: Mapping[TopicPartition, Ends]) -> dict[PartitionId, Ends]:
+    """Return the end offsets that leaders *reported*, for the replicas that have the leader's records below them.
 
-    One that has not heard of the new leader may have, until it cuts them off (KIP-101).
+    A replica that has not yet seen the new leader may have different records until it truncates its log (KIP-101).
     """
     replicated = cache(lambda log_dir: _read(log_dir / names.REPLICATION_CHECKPOINT))
 
@@ -35,20 +35,24 @@ def fitting(replicas: Iterable[Replica], told: Mapping[TopicPartition, Ends]) ->
             return True
         return ends.high_watermark <= replicated(replica.directory.parent).get(replica.name, 0)
 
-    return {one.id: told[one.name] for one in replicas if one.name in told and fits(one, told[one.name])}
+    return {
+        local.id: reported[local.name]
+        for local in replicas
+        if local.name in reported and fits(local, reported[local.name])
+    }
 
 
 def read_epochs(directory: Path) -> list[EpochStart]:
-    """Of a replica's log; empty when they cannot be read now."""
+    """Return the leader epochs of a replica, or an empty list if they cannot be read."""
     path = directory / names.LEADER_EPOCH_CHECKPOINT
     try:
-        return [EpochStart(one.epoch, one.start_offset) for one in parse_epochs(path.read_bytes(), str(path))]
+        return [EpochStart(entry.epoch, entry.start_offset) for entry in parse_epochs(path.read_bytes(), str(path))]
     except (OSError, CorruptFile):
         return []
 
 
 def offline_ends(replicas: Iterable[Replica]) -> dict[PartitionId, Ends]:
-    """Those of which the files say nothing, or nothing that can be read, are missing."""
+    """Return the end offsets according to local files. Replicas without readable checkpoints are omitted."""
     checkpoints: dict[Path, Mapping[TopicPartition, int]] = {}
     found: dict[PartitionId, Ends] = {}
     for replica in replicas:
@@ -59,7 +63,7 @@ def offline_ends(replicas: Iterable[Replica]) -> dict[PartitionId, Ends]:
         try:
             ends = None if end is None else _ends(replica, end)
         except (OSError, CorruptFile) as error:
-            log.warning("how far a partition may be copied is not known: %s", error)
+            log.warning("cannot determine a partition's end offsets from its files: %s", error)
             continue
         if ends is not None:
             found[replica.id] = ends
@@ -67,19 +71,19 @@ def offline_ends(replicas: Iterable[Replica]) -> dict[PartitionId, Ends]:
 
 
 def _checkpointed(log_dir: Path) -> dict[TopicPartition, int]:
-    """Up to where each partition is replicated and on the disk."""
+    """Return the offset up to which each partition is both replicated and flushed."""
     replicated = _read(log_dir / names.REPLICATION_CHECKPOINT)
     flushed = _read(log_dir / names.RECOVERY_POINT_CHECKPOINT)
     return {tp: min(offset, flushed[tp]) for tp, offset in replicated.items() if tp in flushed}
 
 
 def _read(path: Path) -> dict[TopicPartition, int]:
-    """Empty when it is not there or does not parse: nothing of the directory may be copied then."""
+    """Return no offsets if the file is missing or corrupt, so that nothing in the directory is uploaded."""
     try:
         raw = path.read_bytes()
-        return parse_checkpoint(raw, str(path)) if raw else {}  # Kafka makes an empty one before it has rows
+        return parse_checkpoint(raw, str(path)) if raw else {}  # Kafka first creates an empty file
     except (OSError, CorruptFile) as error:
-        log.warning("a checkpoint of Kafka's cannot be read: %s", error)
+        log.warning("cannot read a Kafka checkpoint file: %s", error)
         return {}
 
 
@@ -87,7 +91,7 @@ def _ends(replica: Replica, end: int) -> Ends | None:
     """Raises OSError, CorruptFile."""
     epochs = read_epochs(replica.directory)
     parsed = (names.parse_segment_file(name) for name in os.listdir(replica.directory))
-    snapshots = [one.offset for one in parsed if one and one.suffix is Suffix.SNAPSHOT and not one.mark]
+    snapshots = [file.offset for file in parsed if file and file.suffix is Suffix.SNAPSHOT and not file.mark]
     newest = max((offset for offset in snapshots if offset <= end), default=None)
     if not epochs or newest is None:
         return None

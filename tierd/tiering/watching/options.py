@@ -1,4 +1,4 @@
-"""What the tierer beside a Kafka broker is told once; a part of `TiererOptions`."""
+"""The watch mode options that the tierer receives at startup, as part of `TiererOptions`."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -10,9 +10,9 @@ from tierd.config.watch import LINKS, Watch, wants
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WatchOptions:
     log_dirs: tuple[Path, ...]
-    """Kafka's; nothing is written there."""
+    """Kafka's log directories. They are never written to."""
     pin_dirs: tuple[Path, ...]
-    """One for each of them, on the same file system."""
+    """One for each log directory, on the same file system."""
     pin_by_links: bool
     pin_max_bytes: int | None
     include: tuple[str, ...]
@@ -20,11 +20,11 @@ class WatchOptions:
     compacted: bool
     rescan_ms: int
     client: Mapping[str, str]
-    """Properties of librdkafka."""
+    """librdkafka properties."""
     vouched: tuple[str, ...] = ()
 
     def wants(self, topic: str) -> bool:
-        """By its name alone."""
+        """Return whether the topic's name passes the include and exclude patterns."""
         return wants(topic, self.include, self.exclude)
 
     def is_vouched_for(self, topic: str) -> bool:
@@ -32,7 +32,7 @@ class WatchOptions:
 
 
 def watch_options(watch: Watch) -> WatchOptions:
-    """Out of the settings of a start, which have all places."""
+    """Build the options from startup settings, in which all directories are resolved."""
     return WatchOptions(
         log_dirs=watch.log_dirs,
         pin_dirs=watch.pin_dirs,

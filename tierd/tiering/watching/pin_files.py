@@ -1,4 +1,4 @@
-"""The pin directory: `<topic>/<topic id>-<partition>/`, and in each what belongs to the segments pinned there."""
+"""File operations on the pin directory, which has a folder `<topic>/<topic id>-<partition>/` for each partition."""
 
 import os
 import re
@@ -15,20 +15,20 @@ from tierd.storage.view import SegmentView
 from tierd.tiering.watching.values import Replica
 
 _STABLE = "stable"
-"""A line for each segment that lies below the last stable offset: base offset, next base offset, bytes."""
+"""This file has a line for each stable segment: base offset, next base offset and size in bytes."""
 _COPY_BYTES = 4 << 20
 
 
-def folder_of(place: Path, replica: Replica) -> Path:
-    return place / replica.name.topic / str(replica.id)
+def folder_of(pin_dir: Path, replica: Replica) -> Path:
+    return pin_dir / replica.name.topic / str(replica.id)
 
 
-def topics_in(place: Path) -> list[Path]:
-    return sorted(path for path in place.iterdir() if path.is_dir()) if place.is_dir() else []
+def topics_in(pin_dir: Path) -> list[Path]:
+    return sorted(path for path in pin_dir.iterdir() if path.is_dir()) if pin_dir.is_dir() else []
 
 
 def parts_in(topic: Path) -> Iterator[tuple[PartitionId, Path]]:
-    """Every partition's folder; others are nobody's business. Raises OSError."""
+    """Yield the partition folders and ignore other entries. Raises OSError."""
     for folder in sorted(topic.iterdir()):
         part = _parse(folder.name)
         if part is not None:
@@ -44,36 +44,38 @@ def _parse(name: str) -> PartitionId | None:
 
 
 def log_bases(folder: Path) -> list[int]:
-    """Base offsets of the logs, ascending. A symbolic link is what an earlier run had open: it leads nowhere now."""
+    """Return the sorted base offsets of the logs. Symbolic links refer to an earlier run's descriptors and are
+    skipped."""
     files = [names.parse_segment_file(path.name) for path in folder.iterdir() if not path.is_symlink()]
     return sorted(file.offset for file in files if file and file.suffix is Suffix.LOG and not file.mark)
 
 
 def read_stable(folder: Path) -> dict[tuple[int, int], int]:
-    """Where each stable segment ends, by its base and size. One whose line cannot be read is unsure again."""
+    """Return the end offset of each stable segment by base offset and size. A corrupt line makes its pin
+    unconfirmed."""
     raw = (folder / _STABLE).read_bytes() if (folder / _STABLE).exists() else b""
     lines = re.findall(rb"(?m)^(\d{1,19}) (\d{1,19}) (\d{1,19})\n", raw)
     return {(int(base), int(size_bytes)): int(next_base) for base, next_base, size_bytes in lines}
 
 
 def write_stable(disk: Disk, folder: Path, segments: Iterable[SegmentView]) -> None:
-    lines = (b"%d %d %d\n" % (one.base, one.next_base, one.size_bytes) for one in segments)
+    lines = (b"%d %d %d\n" % (segment.base, segment.next_base, segment.size_bytes) for segment in segments)
     publish(disk, folder / _STABLE, b"".join(lines))
 
 
 def carry(disk: Disk, source: Path, target: Path, bases: Collection[int], ends: Collection[int], *, link: bool) -> None:
-    """Copy these segments to the folder *target*, or *link* them where that is possible. Raises DiskFull, OSError."""
+    """Copy the segments to *target*, or with *link*, hard-link them where possible. Raises DiskFull, OSError."""
     make_folder(disk, target)
     for path in sorted(source.iterdir(), key=lambda path: path.suffix == Suffix.LOG):
         if path.name != _STABLE and _belongs(path.name, bases, ends) and not (target / path.name).exists():
             if link and _try_link(disk, path, target / path.name):
                 continue
-            beside, facts = target / f"{path.name}{names.TMP}", path.stat()
+            temporary, stat = target / f"{path.name}{names.TMP}", path.stat()
             with path.open("rb") as file:
-                copy_bytes(disk, file.fileno(), 0, facts.st_size, beside)
-            disk.set_mtime(beside, facts.st_mtime_ns // 1_000_000)
-            disk.fsync_file(beside)
-            disk.replace(beside, target / path.name)
+                copy_bytes(disk, file.fileno(), 0, stat.st_size, temporary)
+            disk.set_mtime(temporary, stat.st_mtime_ns // 1_000_000)
+            disk.fsync_file(temporary)
+            disk.replace(temporary, target / path.name)
     disk.fsync_dir(target)
 
 
@@ -88,15 +90,17 @@ def _try_link(disk: Disk, source: Path, target: Path) -> bool:
 
 
 def copy_bytes(disk: Disk, fd: int, start: int, stop: int, target: Path) -> None:
-    """Bytes [start, stop) of a file as the file *target*; not durable."""
+    """Write bytes [start, stop) of *fd* to *target*, without syncing."""
     with closing(disk.open(target, create=True)) as writer:
         for at in range(start, stop, _COPY_BYTES):
             writer.pwrite(os.pread(fd, min(_COPY_BYTES, stop - at), at), at - start)
 
 
 def tidy(disk: Disk, drop: Callable[[Path], None], folder: Path, bases: Collection[int], ends: Collection[int]) -> None:
-    """Remove all that belongs to none of the segments with these *bases* and *ends*; the logs first, for what has none
-    counts for nothing. Without any segment the folder goes, too."""
+    """Delete the files that belong to no segment with these *bases* and *ends*, and the folder if none remains.
+
+    Logs are deleted first, because the other files are ignored without them.
+    """
     if not folder.exists():
         return
     for path in sorted(folder.iterdir(), key=lambda path: path.suffix != Suffix.LOG):

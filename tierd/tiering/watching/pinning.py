@@ -1,7 +1,7 @@
-"""One look at one replica: which of its segments are pinned, which pins are stable, and which are void. Blocking.
+"""Updates the pins of one replica: adds new ones, marks them stable and removes invalid ones. Blocking.
 
-A stable pin holds records that the cluster has acknowledged. Here it goes only when an election has dropped them, or
-for a segment of its name that has them and more; whatever else Kafka does to its own files leaves it alone.
+A stable pin has records that the cluster acknowledged. This module removes it only if an election discarded them, or to
+replace it with a longer segment of the same name. Nothing else that Kafka does to its files affects it.
 """
 
 import logging
@@ -31,16 +31,16 @@ from tierd.tiering.watching.values import Replica, joined_from
 
 log = logging.getLogger(__name__)
 
-_BESIDE = (Suffix.INDEX, Suffix.TIME_INDEX, Suffix.TXN_INDEX)
+_INDEX_SUFFIXES = (Suffix.INDEX, Suffix.TIME_INDEX, Suffix.TXN_INDEX)
 
 
 @dataclass(frozen=True, slots=True)
 class Pin:
     view: SegmentView
     mark: tuple[int, int]
-    """Inode and mtime of its log."""
+    """The inode and mtime of its log."""
     last: tuple[int, int] | None
-    """Offset and leader epoch of its last record."""
+    """The offset and leader epoch of its last record."""
     file_bytes: int
     """Larger than the segment's size if the file is preallocated."""
     records_end: int
@@ -48,10 +48,10 @@ class Pin:
     indexed_to: int
     """The offset after the last one that Kafka's index files mention."""
     stable: bool = False
-    """It was a part of the replica while that lay below the last stable offset."""
+    """Whether it was seen in the replica's log below the last stable offset."""
 
     def is_dead(self, epochs: Sequence[EpochStart]) -> bool:
-        """Whether an election has dropped its last record."""
+        """Return whether an election has discarded its last record."""
         return self.last is not None and is_dead(epochs, *self.last)
 
     @property
@@ -65,7 +65,7 @@ class Pin:
 
 
 def pins_in(folder: Path) -> dict[int, Pin]:
-    """What an earlier run has left, by base offset. Raises OSError."""
+    """Load the pins of an earlier run, by base offset. Raises OSError."""
     stable, pins = read_stable(folder), {base: _pin_of(folder, base) for base in log_bases(folder)}
     for base, pin in pins.items():
         if (next_base := stable.get((base, pin.view.size_bytes))) is not None:
@@ -74,15 +74,15 @@ def pins_in(folder: Path) -> dict[int, Pin]:
 
 
 def _pin_of(folder: Path, base: int, next_base: int | None = None) -> Pin:
-    mark, extent = _mark(folder / names.log_file(base)), measure_segment(SegmentFiles(folder, base))
+    mark, extent = _file_version(folder / names.log_file(base)), measure_segment(SegmentFiles(folder, base))
     view = describe_segment(extent, next_base)
     records_end = extent.next_offset if extent.damage is None else view.next_base
     return Pin(view, mark, get_last_record(extent), extent.file_bytes, records_end, extent.indexed_to)
 
 
-def _mark(path: Path) -> tuple[int, int]:
-    facts = os.stat(path)
-    return facts.st_ino, facts.st_mtime_ns
+def _file_version(path: Path) -> tuple[int, int]:
+    stat = os.stat(path)
+    return stat.st_ino, stat.st_mtime_ns
 
 
 @dataclass(slots=True)
@@ -92,32 +92,32 @@ class Pinning:
     replica: Replica
     folder: Path
     pins: dict[int, Pin]
-    """By base offset; `run` changes it."""
+    """By base offset. Modified by `run`."""
     untidy: bool = False
-    """There are files in the folder that belong to none of `pins`."""
+    """Whether the folder has files that belong to none of `pins`."""
 
-    def run(self, settled: Sequence[Span], stable_to: int) -> DiskFull | OSError | None:
-        """See `Pins.pin`. Gives what has ended it early."""
-        taken: list[int] = []
+    def run(self, durable: Sequence[Span], stable_to: int) -> DiskFull | OSError | None:
+        """See `PinStore.pin`. Return the error that stopped the update early, if any."""
+        added: list[int] = []
         failure = None
         try:
             epochs = read_epochs(self.replica.directory) if self.pins else []
-            self._shorten(epochs)
-            self._forget(self._void(epochs))
-            missing = self._missing(settled)
+            self._truncate_diverged(epochs)
+            self._forget(self._find_invalid(epochs))
+            missing = self._find_unpinned(durable)
             if missing:
                 make_folder(self.disk, self.folder)
             for base, next_base in missing:
-                if self._take(base, next_base):
-                    taken.append(base)
+                if self._pin_segment(base, next_base):
+                    added.append(base)
             self._confirm(stable_to)
             if self.pins:
-                self._renew(names.LEADER_EPOCH_CHECKPOINT)
+                self._pin_file(names.LEADER_EPOCH_CHECKPOINT)
         except (DiskFull, OSError) as error:
             failure = error
-        if taken and not self._is_still_there():
-            self._forget(taken)
-        elif taken:
+        if added and not self._is_same_topic():
+            self._forget(added)
+        elif added:
             self.disk.fsync_dir(self.folder)
         return failure
 
@@ -126,47 +126,49 @@ class Pinning:
         for base in bases:
             self.pins.pop(base, None)
 
-    def _shorten(self, epochs: Sequence[EpochStart]) -> None:
-        """A replica that an election has sent back below its own log start begins anew there, maybe inside a pin."""
+    def _truncate_diverged(self, epochs: Sequence[EpochStart]) -> None:
+        """Truncate a diverged pin in which the replica restarted its log, after an election rewound it below its log
+        start."""
         start = self.replica.bases[0]
         for base, pin in self.pins.items():
-            if pin.stable and base < start < pin.view.next_base and pin.is_dead(epochs) and self._is_still_there():
+            if pin.stable and base < start < pin.view.next_base and pin.is_dead(epochs) and self._is_same_topic():
                 try:
                     shorten(self.disk, self.folder, pin.view, start)
                 except CorruptFile as error:
-                    log.warning("a pinned segment has left the partition's history nobody knows where: %s", error)
+                    log.warning("cannot truncate a pinned segment that diverged from the partition's log: %s", error)
                 else:
                     self.pins[base] = _pin_of(self.folder, base).confirmed(start)
 
-    def _void(self, epochs: Sequence[EpochStart]) -> list[int]:
+    def _find_invalid(self, epochs: Sequence[EpochStart]) -> list[int]:
         closed = set(self.replica.bases[:-1])
 
-        def is_void(base: int, pin: Pin) -> bool:
-            if pin.stable:  # a link shares what a replica cuts off
+        def is_invalid(base: int, pin: Pin) -> bool:
+            if pin.stable:  # truncation by the replica also affects the hard link
                 file_bytes = os.stat(self.folder / names.log_file(base)).st_size
                 return file_bytes not in (pin.view.size_bytes, pin.file_bytes) or pin.is_dead(epochs)
-            if base < self.replica.bases[0]:  # an empty one may be that with which a new replica began
+            if base < self.replica.bases[0]:  # an empty one may be the initial segment of a new replica
                 return not pin.view.size_bytes
             return base not in closed or self._is_rewritten(pin)
 
-        found = [base for base, pin in self.pins.items() if is_void(base, pin)]
-        return found if found and self._is_still_there() else []
+        found = [base for base, pin in self.pins.items() if is_invalid(base, pin)]
+        return found if found and self._is_same_topic() else []
 
     def _is_rewritten(self, pin: Pin) -> bool:
-        """A replica that was cut off inside or before it has gone on in the same file, or in a new one of that name."""
+        """Return whether the replica truncated the segment and then continued in that file, or in a new one of that
+        name."""
         try:
-            return _mark(self._get_log_path(pin.view.base)) != pin.mark
+            return _file_version(self._get_log_path(pin.view.base)) != pin.mark
         except FileNotFoundError:
-            return False  # retention was faster
+            return False  # already deleted by retention
 
     def _get_log_path(self, base: int) -> Path:
         name = names.log_file(base)
         return next(iter(self.replica.list_paths(name)), self.replica.directory / name)
 
-    def _missing(self, settled: Sequence[Span]) -> list[Span]:
-        """(base, where the next one seems to begin) of each that is to be pinned, oldest first."""
+    def _find_unpinned(self, durable: Sequence[Span]) -> list[Span]:
+        """Return the base offset and apparent end of each segment that needs a pin, oldest first."""
         replica, pins = self.replica, self.pins
-        safe = runs([*settled, *((base, pin.view.next_base) for base, pin in pins.items() if pin.stable)])
+        safe = runs([*durable, *((base, pin.view.next_base) for base, pin in pins.items() if pin.stable)])
         return [
             (base, stop)
             for base, stop in pairwise((*replica.leaving, *replica.bases))
@@ -175,7 +177,7 @@ class Pinning:
         ]
 
     def _confirm(self, stable_to: int) -> None:
-        """Not what lies before a hole: a replica that was far behind drops its log, acknowledged or not."""
+        """Mark pins as stable, except those before a gap: a lagging replica discards its log, acknowledged or not."""
         following = dict(pairwise(self.replica.bases))
         start = joined_from([pin.view for _, pin in sorted(self.pins.items())], self.replica.bases[0])
         for base, pin in self.pins.items():
@@ -185,32 +187,32 @@ class Pinning:
                 self.pins[base] = replace(pin.confirmed(end), indexed_to=end if is_next_missing else pin.indexed_to)
 
     def _reaches(self, segment: SegmentView, end: int) -> bool:
-        """Whether no record lies between its last one and *end*: compaction has taken them, now or long ago.
+        """Return whether no record exists between the segment's last record and *end*, as after compaction.
 
-        A listing may miss the file between them: one that has just been made, or one that retention has renamed, which
-        it does to the older one first.
+        A listing can miss a file between them that was just created, or that retention renamed. Retention renames the
+        older segment first, so this segment's own file must still exist.
         """
         is_next_superseded = names.log_file(segment.next_base) in self.replica.superseded
         between, own = self._get_log_path(segment.next_base), self._get_log_path(segment.base)
         return segment.next_base == end or ((is_next_superseded or not between.exists()) and own.exists())
 
-    def _take(self, base: int, next_base: int) -> bool:
-        """The log last: without it the others are nothing. False when Kafka has deleted it."""
-        beside = [names.segment_file(base, suffix) for suffix in _BESIDE]
-        absent = [self.folder / name for name in beside if not self._renew(name)]
+    def _pin_segment(self, base: int, next_base: int) -> bool:
+        """Pin one segment, its log last because that completes the pin. Return False if Kafka has deleted it."""
+        indexes = [names.segment_file(base, suffix) for suffix in _INDEX_SUFFIXES]
+        absent = [self.folder / name for name in indexes if not self._pin_file(name)]
         for offset in (base, next_base):
-            self._renew(names.snapshot_file(offset))
-        pin = _pin_of(self.folder, base, next_base) if self._renew(names.log_file(base)) else None
+            self._pin_file(names.snapshot_file(offset))
+        pin = _pin_of(self.folder, base, next_base) if self._pin_file(names.log_file(base)) else None
         if pin is None or (not pin.view.size_bytes and base in self.replica.leaving):
             self.untidy = True
             return False
-        for path in filter(Path.exists, absent):  # of an earlier segment of this name
+        for path in filter(Path.exists, absent):  # left from an earlier segment with this name
             self.holder.drop(path)
         self.pins[base] = pin
         return True
 
-    def _renew(self, name: str) -> bool:
-        """Have Kafka's file of this name here, whatever was here under it; False when Kafka has none."""
+    def _pin_file(self, name: str) -> bool:
+        """Pin Kafka's current file with this name, replacing any earlier pin. Return False if Kafka has none."""
         target = self.folder / name
         for source in self.replica.list_paths(name):
             try:
@@ -220,8 +222,8 @@ class Pinning:
                 continue
         return False
 
-    def _is_still_there(self) -> bool:
-        """Whether what was taken is of this topic: one that is deleted may be made again under its name."""
+    def _is_same_topic(self) -> bool:
+        """Return whether the directory still belongs to this topic, which may have been deleted and created again."""
         directory = self.replica.directory
         try:
             if not self.replica.has_topic_id:

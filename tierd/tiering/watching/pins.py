@@ -1,10 +1,10 @@
-"""Keeps closed segments of a Kafka broker until the bucket has them, whatever Kafka deletes meanwhile.
+"""The pins of all partitions, which preserve closed segments until the bucket has them, whatever Kafka deletes.
 
-Each partition has a folder in the pin directory (`pin_files`) with its segments under Kafka's names, their indexes,
-the producer snapshots at both ends of each, and the leader epochs. Kafka's own directory is only read. A link shares
-the file with Kafka: what a replica cuts off and writes anew changes here, too, so each `pin` compares both.
+Each partition has a folder in the pin directory with its segments under Kafka's file names, their indexes, the producer
+snapshots at both ends of each, and the leader epochs. Kafka's own directory is only read. A hard link shares the file
+with Kafka, so truncation and rewriting affect the pin too; each call of `pin` checks for that.
 
-Blocking. `stock` and the properties may be asked in any thread at any time, all else by one at a time.
+Blocking. `segments` and the properties are thread-safe. Other calls must not overlap.
 """
 
 import os
@@ -26,41 +26,40 @@ from tierd.tiering.watching.values import Replica, Stock, joined_from
 
 @dataclass(frozen=True, slots=True)
 class OnlyHere:
-    """A segment that Kafka has deleted."""
+    """A pinned segment that Kafka has deleted, so that the pin is the only local copy."""
 
     part: PartitionId
     folder: Path
     view: SegmentView
     stable: bool
     disk_bytes: int
-    """What the disk gets back when its pin goes."""
+    """The disk space that dropping the pin would free."""
 
     @property
     def place(self) -> Path:
-        """The pin directory."""
         return self.folder.parent.parent
 
 
 def oldest(held: Iterable[OnlyHere], need_bytes: int) -> list[OnlyHere]:
-    """The first of *held* that together take *need_bytes*."""
-    going = []
-    for one in held:
+    """Return the first of *held* that together occupy at least *need_bytes*."""
+    chosen = []
+    for copy in held:
         if need_bytes <= 0:
             break
-        going.append(one)
-        need_bytes -= one.disk_bytes
-    return going
+        chosen.append(copy)
+        need_bytes -= copy.disk_bytes
+    return chosen
 
 
 @dataclass(frozen=True)
-class _Pinned:
-    """All of one partition; replaced as a whole, never changed."""
+class _PartitionPins:
+    """The immutable pin state of one partition."""
 
     folder: Path
     pins: Mapping[int, Pin]
     """By base offset."""
     bases: tuple[int, ...] = ()
-    """Of Kafka's log. Empty: there is none."""
+    """The base offsets of Kafka's segments. Empty if the broker no longer has the log."""
 
     @cached_property
     def stock(self) -> Stock:
@@ -73,7 +72,8 @@ class _Pinned:
     def unsure_end(self) -> int | None:
         stock = self.stock
         return next(
-            (one.next_base for one in stock.closed if one.base in stock.unsure and one.base >= stock.joined_from), None
+            (view.next_base for view in stock.closed if view.base in stock.unsure and view.base >= stock.joined_from),
+            None,
         )
 
     @property
@@ -90,135 +90,145 @@ class Pins:
     disk: Disk
     holder: Holder
     places: dict[Path, Path] = field(default_factory=dict)
-    """The pin directory of each log directory that is loaded."""
-    _parts: dict[PartitionId, _Pinned] = field(default_factory=dict)
+    """The pin directory of each loaded log directory."""
+    _parts: dict[PartitionId, _PartitionPins] = field(default_factory=dict)
 
-    def load(self, log_dir: Path, place: Path) -> None:
-        """Pin what *log_dir* has in *place*, and take up what is pinned there. Raises DiskFull, OSError."""
-        self.places[log_dir] = place
-        for topic in topics_in(place):
+    def load(self, log_dir: Path, pin_dir: Path) -> None:
+        """Register *pin_dir* for *log_dir*, and load the pins in it. Raises DiskFull, OSError."""
+        self.places[log_dir] = pin_dir
+        for topic in topics_in(pin_dir):
             drop_empty(self.disk, topic)
             for part, folder in parts_in(topic) if topic.exists() else ():
-                found = _Pinned(folder, pins_in(folder))
-                if part in self._parts:  # a move was cut short
-                    found = self._carried(self._parts[part], found, self._parts[part].pins)
-                self._keep(part, found)
+                found = _PartitionPins(folder, pins_in(folder))
+                if part in self._parts:  # a move between log directories was interrupted
+                    found = self._move_pins(self._parts[part], found, self._parts[part].pins)
+                self._store(part, found)
 
     def abandon(self, log_dir: Path) -> None:
-        """Undo `load`; no file is touched."""
-        place = self.places.pop(log_dir)
-        self._parts = {part: one for part, one in self._parts.items() if not one.folder.is_relative_to(place)}
+        """Undo `load` without changing any file."""
+        pin_dir = self.places.pop(log_dir)
+        self._parts = {
+            part: pinned for part, pinned in self._parts.items() if not pinned.folder.is_relative_to(pin_dir)
+        }
 
     @property
     def parts(self) -> tuple[PartitionId, ...]:
-        """Partitions with something pinned; Kafka may have deleted them since."""
+        """The partitions that have pins, including any that Kafka has deleted."""
         return tuple(self._parts)
 
     @property
     def names(self) -> dict[PartitionId, TopicPartition]:
-        """Of `parts`."""
         return {
-            part: TopicPartition(one.folder.parent.name, part.partition) for part, one in self._parts.copy().items()
+            part: TopicPartition(pinned.folder.parent.name, part.partition)
+            for part, pinned in self._parts.copy().items()
         }
 
     @property
     def unsure_ends(self) -> dict[PartitionId, int]:
-        """The last stable offset that a partition has to reach for one more of its pins to be stable."""
-        return {part: one.unsure_end for part, one in self._parts.copy().items() if one.unsure_end is not None}
+        """The last stable offset that each partition must reach for its next pin to become stable."""
+        return {part: pinned.unsure_end for part, pinned in self._parts.copy().items() if pinned.unsure_end is not None}
 
     def stock(self, part: PartitionId) -> Stock | None:
-        """The closed segments that are pinned of *part*; None: there are none."""
+        """Return the pinned segments of *part*, or None if there are none."""
         pinned = self._parts.get(part)
         return None if pinned is None else pinned.stock
 
-    def pin(self, replica: Replica, settled: Sequence[Span] = (), stable_to: int = 0) -> None:
-        """Keep every closed segment of *replica* that is not *settled*; those up to *stable_to* are stable. Durable
-        when it returns.
+    def pin(self, replica: Replica, durable: Sequence[Span] = (), stable_to: int = 0) -> None:
+        """Durably pin the closed segments of *replica* that are not *durable*, and mark those up to *stable_to* as
+        stable.
 
-        Raises DiskFull, OSError: what could be pinned before, the oldest first, is; call it again.
+        Raises DiskFull or OSError. The pins made until then, oldest first, are kept; call it again for the rest.
         """
-        nothing = _Pinned(folder_of(self.places[replica.directory.parent], replica), {})
-        before = self._parts.get(replica.id, nothing)
-        if before.folder != nothing.folder:  # it has moved to another log directory
+        empty = _PartitionPins(folder_of(self.places[replica.directory.parent], replica), {})
+        before = self._parts.get(replica.id, empty)
+        if before.folder != empty.folder:  # it has moved to another log directory
             needed = [base for base, pin in before.pins.items() if pin.stable or base < replica.bases[0]]
-            before = self._carried(before, nothing, needed)
-            self._keep(replica.id, before)
-        work = Pinning(self.disk, self.holder, replica, before.folder, dict(before.pins))
-        failure = work.run(settled, stable_to)
-        now = _Pinned(before.folder, work.pins, replica.bases)
-        if now.pins and now.stable != before.stable:
-            write_stable(self.disk, now.folder, now.stable)
-        if work.untidy:
-            self._keep(replica.id, now)
-        elif now.pins:
-            self._parts[replica.id] = now
+            before = self._move_pins(before, empty, needed)
+            self._store(replica.id, before)
+        pinner = Pinning(self.disk, self.holder, replica, before.folder, dict(before.pins))
+        failure = pinner.run(durable, stable_to)
+        after = _PartitionPins(before.folder, pinner.pins, replica.bases)
+        if after.pins and after.stable != before.stable:
+            write_stable(self.disk, after.folder, after.stable)
+        if pinner.untidy:
+            self._store(replica.id, after)
+        elif after.pins:
+            self._parts[replica.id] = after
         if failure is not None:
             raise failure
 
     def transfer(self, old: PartitionId, replica: Replica) -> None:
         """Move the pins that *replica* had under the id *old* to its current id. Raises DiskFull, OSError.
 
-        Unsure pins of files that Kafka still has are dropped, so `pin` must follow.
+        Unconfirmed pins of files that Kafka still has are dropped, so `pin` must follow.
         """
         source = self._parts[old]
-        target = self._parts.get(replica.id) or _Pinned(folder_of(self.places[replica.directory.parent], replica), {})
+        target = self._parts.get(replica.id) or _PartitionPins(
+            folder_of(self.places[replica.directory.parent], replica), {}
+        )
         needed = [base for base, pin in source.pins.items() if pin.stable or replica.removed or base < replica.bases[0]]
-        self._keep(replica.id, self._carried(source, target, needed, link=True))
+        self._store(replica.id, self._move_pins(source, target, needed, link=True))
         del self._parts[old]
 
     def left_behind(self, part: PartitionId) -> None:
-        """Kafka has no log of it here any more."""
+        """Record that the broker no longer has the partition's log."""
         if part in self._parts:
             self._parts[part] = replace(self._parts[part], bases=())
 
     def vouch(self, part: PartitionId) -> None:
-        """Let those be stable that nothing else can make so: Kafka's log is gone, or begins behind a hole. Durable when
-        it returns. Raises DiskFull, OSError."""
+        """Durably mark as stable the pins that can never be confirmed, because Kafka's log is gone or starts after a
+        gap.
+
+        Raises DiskFull, OSError.
+        """
         before = self._parts[part]
         stranded = [base for base in before.stock.unsure if not before.bases or base < before.stock.joined_from]
         if stranded:
             stable = {base: replace(before.pins[base], stable=True) for base in stranded}
-            now = replace(before, pins={**before.pins, **stable})
-            write_stable(self.disk, now.folder, now.stable)
-            self._parts[part] = now
+            after = replace(before, pins={**before.pins, **stable})
+            write_stable(self.disk, after.folder, after.stable)
+            self._parts[part] = after
 
-    def unpin(self, part: PartitionId, needless: Sequence[Span]) -> None:
-        """Let go of every segment that has no other offsets than these. Raises OSError."""
+    def unpin(self, part: PartitionId, unneeded: Sequence[Span]) -> None:
+        """Unpin every segment whose offsets are all in *unneeded*. Raises OSError."""
         pinned = self._parts.get(part)
-        if pinned is None or not needless:
+        if pinned is None or not unneeded:
             return
-        end = max(stop for _, stop in needless)
-        left = {
+        end = max(stop for _, stop in unneeded)
+        remaining = {
             base: pin
             for base, pin in pinned.pins.items()
-            if base > end or not covers(needless, base, pin.view.next_base)
+            if base > end or not covers(unneeded, base, pin.view.next_base)
         }
-        if len(left) < len(pinned.pins):
-            self._keep(part, replace(pinned, pins=left))
+        if len(remaining) < len(pinned.pins):
+            self._store(part, replace(pinned, pins=remaining))
 
     def only_here(self) -> list[OnlyHere]:
-        """Segments that Kafka has deleted and nothing but pins holds, the oldest first. Raises OSError."""
+        """Return the segments that Kafka has deleted and that only pins keep on disk, oldest first. Raises OSError."""
         found: list[OnlyHere] = []
         for part, pinned in self._parts.items():
             for base in pinned.pins.keys() - pinned.bases:
                 path, pin = pinned.folder / names.log_file(base), pinned.pins[base]
-                facts = os.stat(path)
-                if facts.st_nlink == 0 or (facts.st_nlink == 1 and not path.is_symlink()):
-                    found.append(OnlyHere(part, pinned.folder, pin.view, pin.stable, facts.st_blocks * 512))
-        return sorted(found, key=lambda one: (one.view.append_ms, one.view.base))
+                stat = os.stat(path)
+                if stat.st_nlink == 0 or (stat.st_nlink == 1 and not path.is_symlink()):
+                    found.append(OnlyHere(part, pinned.folder, pin.view, pin.stable, stat.st_blocks * 512))
+        return sorted(found, key=lambda copy: (copy.view.append_ms, copy.view.base))
 
-    def _carried(self, source: _Pinned, target: _Pinned, bases: Collection[int], *, link: bool = False) -> _Pinned:
-        """*target* with the segments at *bases* of *source*, whose folder goes."""
+    def _move_pins(
+        self, source: _PartitionPins, target: _PartitionPins, bases: Collection[int], *, link: bool = False
+    ) -> _PartitionPins:
+        """Move the segments at *bases* from *source* to *target*, delete the source folder, and return the merged
+        state."""
         both = {base: source.pins[base] for base in bases}
         both |= {base: pin for base, pin in target.pins.items() if pin.stable or base not in both}
-        now = replace(target, pins=both)
-        carry(self.disk, source.folder, now.folder, bases, now.ends, link=link)
-        write_stable(self.disk, now.folder, now.stable)
+        merged = replace(target, pins=both)
+        carry(self.disk, source.folder, merged.folder, bases, merged.ends, link=link)
+        write_stable(self.disk, merged.folder, merged.stable)
         tidy(self.disk, self.holder.drop, source.folder, (), ())
-        return now
+        return merged
 
-    def _keep(self, part: PartitionId, pinned: _Pinned) -> None:
-        """Have nothing of *part* but *pinned*."""
+    def _store(self, part: PartitionId, pinned: _PartitionPins) -> None:
+        """Make *pinned* the partition's state, and delete all other files in its folder."""
         if pinned.pins:
             self._parts[part] = pinned
         else:

@@ -1,8 +1,7 @@
-"""What lies in a Kafka broker's log directories, found by looking. Nothing is written, locked or kept open there.
+"""Scans a Kafka broker's log directories for replicas and segments, without writing, locking or keeping files open.
 
-A partition directory changes its mtime with every file that comes or goes, so only those with another one are listed
-again. What cannot be looked at (a disk that is offline, a file system that is not mounted) has not gone: what was known
-of it stays.
+A directory's mtime changes whenever a file is added or removed, so only directories with a new mtime are listed again.
+An unreadable directory, such as one on an offline or unmounted disk, keeps its last known state.
 """
 
 import os
@@ -21,41 +20,41 @@ from tierd.storage.names import DirectoryMark, Mark, SegmentFile, segment_file
 from tierd.tiering.watching.values import Replica, derive_provisional_id
 
 SETTLED_MS = 2_000
-"""Two changes within one tick of a file system's clock leave the same mtime: one that is younger is not relied on."""
+"""A more recent mtime is not trusted, because two changes within one file system clock tick have the same mtime."""
 
 _LONGEST_NAME = 255
 
 
-class _Seen(NamedTuple):
-    """A partition directory as it was when it was listed."""
+class _DirectoryListing(NamedTuple):
+    """The result of the last listing of a partition directory."""
 
     mark: tuple[int, int] | None
-    """Its inode and mtime; None: list it again."""
+    """Its inode and mtime. None forces a new listing."""
     replica: Replica | None
-    """Without an assigned id. None if it has no segment yet."""
+    """Before assigned ids are applied. None if the directory has no segment yet."""
 
 
 @dataclass(frozen=True, slots=True)
 class Replicas:
-    """All replicas of one broker, and how they differ from those of the look before."""
+    """All replicas of the broker, and the changes since the previous scan."""
 
     by_id: Mapping[PartitionId, Replica] = field(default_factory=dict)
     changed: tuple[Replica, ...] = ()
-    """New ones, and those whose segments or directory are others than before."""
+    """New replicas, and those whose segments or directory changed."""
     gone: tuple[Replica, ...] = ()
-    """Deleted, or moved to another broker. A topic that is made again has another id."""
+    """Replicas that were deleted or reassigned. A re-created topic has a different id."""
     removed: tuple[Replica, ...] = ()
-    """What is left of those that have gone, now or earlier, until Kafka deletes it (`-delete`, `-stray`)."""
+    """Directories that Kafka has renamed to `-delete` or `-stray` and not yet deleted."""
     failed: Mapping[Path, str] = field(default_factory=dict)
-    """Log directories and partition directories that cannot be looked at, and why."""
+    """The error for each log or partition directory that cannot be read."""
 
 
 @dataclass(frozen=True, slots=True)
 class Look:
-    """What a scan gives to the next one."""
+    """The result of a scan, which is also the input of the next one."""
 
     replicas: Replicas = field(default_factory=Replicas)
-    seen: Mapping[Path, Mapping[str, _Seen]] = field(default_factory=dict, repr=False)
+    seen: Mapping[Path, Mapping[str, _DirectoryListing]] = field(default_factory=dict, repr=False)
     """By log directory, then by the path of the partition directory."""
 
 
@@ -67,34 +66,36 @@ def scan(
     now_ms: int,
     assigned_ids: Mapping[Uuid, Uuid] | None = None,
 ) -> Look:
-    """Scan all partitions of the topics whose names are *wanted*. Blocking; *before* is the last result, or Look().
+    """Scan all partitions of the *wanted* topics. Blocking. *before* is the last result, or an empty one.
 
     *now_ms* is the wall clock, which file times are compared with. *assigned_ids* replace `Replica.local_topic_ids`.
     Without that argument, directories that have no topic id are skipped.
     """
     failed: dict[Path, str] = {}
-    seen: dict[Path, Mapping[str, _Seen]] = {}
+    seen: dict[Path, Mapping[str, _DirectoryListing]] = {}
     for log_dir in log_dirs:
         known = before.seen.get(log_dir, {})
         try:
-            seen[log_dir] = _look_at(log_dir, known, wanted, now_ms, failed)
+            seen[log_dir] = _scan_log_dir(log_dir, known, wanted, now_ms, failed)
         except OSError as error:
-            failed[log_dir] = _why(log_dir, error)
+            failed[log_dir] = _describe_error(log_dir, error)
             seen[log_dir] = known
-    return Look(_compared(before.replicas, _identify(seen, assigned_ids), failed), seen)
+    return Look(_compare(before.replicas, _identify(seen, assigned_ids), failed), seen)
 
 
-def _why(log_dir: Path, error: OSError) -> str:
+def _describe_error(log_dir: Path, error: OSError) -> str:
     if error.filename == str(log_dir / names.META_PROPERTIES):
-        return "it has no meta.properties: its file system is not mounted, or Kafka has never used it"
+        return "meta.properties is missing: the file system is not mounted, or Kafka has never used the directory"
     return error.strerror or str(error)
 
 
-def _identify(seen: Mapping[Path, Mapping[str, _Seen]], assigned_ids: Mapping[Uuid, Uuid] | None) -> list[Replica]:
-    every = [one.replica for some in seen.values() for one in some.values() if one.replica]
+def _identify(
+    seen: Mapping[Path, Mapping[str, _DirectoryListing]], assigned_ids: Mapping[Uuid, Uuid] | None
+) -> list[Replica]:
+    replicas = [listing.replica for listings in seen.values() for listing in listings.values() if listing.replica]
     if assigned_ids is None:
-        return [replica for replica in every if replica.has_topic_id]
-    return [_apply_assigned_id(replica, assigned_ids) for replica in every] if assigned_ids else every
+        return [replica for replica in replicas if replica.has_topic_id]
+    return [_apply_assigned_id(replica, assigned_ids) for replica in replicas] if assigned_ids else replicas
 
 
 def _apply_assigned_id(replica: Replica, assigned_ids: Mapping[Uuid, Uuid]) -> Replica:
@@ -104,32 +105,35 @@ def _apply_assigned_id(replica: Replica, assigned_ids: Mapping[Uuid, Uuid]) -> R
     return replace(replica, id=PartitionId(topic_id, replica.id.partition), replaced_topic_id=replica.kafka_topic_id)
 
 
-def _compared(before: Replicas, every: Sequence[Replica], failed: Mapping[Path, str]) -> Replicas:
-    found = {one.id: one for one in every if not one.removed}
-    removed = sorted((one for one in every if one.removed and one.id not in found), key=lambda one: one.bases[-1])
-    furthest = {one.id: one for one in removed}
-    changed = tuple(one for id, one in found.items() if before.by_id.get(id) != one)
-    gone = tuple(one for id, one in before.by_id.items() if id not in found)
+def _compare(before: Replicas, replicas: Sequence[Replica], failed: Mapping[Path, str]) -> Replicas:
+    found = {replica.id: replica for replica in replicas if not replica.removed}
+    removed = sorted(
+        (replica for replica in replicas if replica.removed and replica.id not in found),
+        key=lambda replica: replica.bases[-1],
+    )
+    furthest = {replica.id: replica for replica in removed}
+    changed = tuple(replica for id, replica in found.items() if before.by_id.get(id) != replica)
+    gone = tuple(replica for id, replica in before.by_id.items() if id not in found)
     return Replicas(found, changed, gone, tuple(furthest.values()), failed)
 
 
-def _look_at(
+def _scan_log_dir(
     log_dir: Path,
-    known: Mapping[str, _Seen],
+    known: Mapping[str, _DirectoryListing],
     wanted: Callable[[str], bool],
     now_ms: int,
     failed: dict[Path, str],
-) -> Mapping[str, _Seen]:
-    """Raises OSError when it is offline."""
+) -> Mapping[str, _DirectoryListing]:
+    """Raises OSError if the log directory is offline."""
     os.stat(log_dir / names.META_PROPERTIES)  # without it this is an empty mount point, not a broker without topics
-    found: dict[str, _Seen] = {}
+    found: dict[str, _DirectoryListing] = {}
     with os.scandir(log_dir) as entries:
         for entry in entries:
             before = known.get(entry.path)
             if before is None and not _is_replica(entry.name, wanted):
                 continue
             try:
-                found[entry.path] = _look_into(entry, before, now_ms)
+                found[entry.path] = _scan_partition_dir(entry, before, now_ms)
             except NotADirectoryError:
                 continue
             except FileNotFoundError:
@@ -148,7 +152,7 @@ def _is_replica(name: str, wanted: Callable[[str], bool]) -> bool:
 
 
 def partition_of(name: str) -> TopicPartition | None:
-    """None of a copy that is still being made (`-future`), and of Kafka's other directories."""
+    """Return the partition that a directory name denotes; None for `-future` copies and non-partition directories."""
     marked = names.parse_marked_directory(name)
     if marked is None:
         return names.parse_partition_directory(name)
@@ -160,21 +164,21 @@ def partition_of(name: str) -> TopicPartition | None:
     )
 
 
-def _look_into(entry: os.DirEntry[str], before: _Seen | None, now_ms: int) -> _Seen:
+def _scan_partition_dir(entry: os.DirEntry[str], before: _DirectoryListing | None, now_ms: int) -> _DirectoryListing:
     """Raises OSError, CorruptFile."""
-    facts = entry.stat()
-    if before is not None and before.mark == (facts.st_ino, facts.st_mtime_ns):
+    stat = entry.stat()
+    if before is not None and before.mark == (stat.st_ino, stat.st_mtime_ns):
         return before
     folder = os.open(entry.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:  # the topic may be deleted and made again meanwhile: all that is read here is of one and the same directory
-        facts = os.fstat(folder)
+    try:  # read through the descriptor, because the topic may be deleted and created again meanwhile
+        stat = os.fstat(folder)
         replica = _replica(entry.path, folder)
     finally:
         os.close(folder)
     if before is not None and before.replica == replica:
         replica = before.replica
-    settled = facts.st_mtime_ns // 1_000_000 < now_ms - SETTLED_MS
-    return _Seen((facts.st_ino, facts.st_mtime_ns) if settled else None, replica)
+    is_mtime_reliable = stat.st_mtime_ns // 1_000_000 < now_ms - SETTLED_MS
+    return _DirectoryListing((stat.st_ino, stat.st_mtime_ns) if is_mtime_reliable else None, replica)
 
 
 def _replica(path: str, folder: int) -> Replica | None:
@@ -204,7 +208,8 @@ def _plain_name(file: SegmentFile) -> str:
 
 
 def _is_replaced(file: SegmentFile, files: ResolvedFiles) -> bool:
-    """Of a file that is to be removed. The indexes of an expired segment are still needed to archive it."""
+    """Return whether a file pending removal is superseded. An expired segment's indexes are still needed to archive
+    it."""
     return not file.mark and file.offset not in files.expired
 
 

@@ -1,7 +1,7 @@
-"""A partition that this broker has begun to lead: what the bucket has of it, held against the leader's own history.
+"""Loads a partition from the bucket when this broker becomes its leader, and compares it with the local epochs.
 
-Blocking (remote/LAYOUT.md, "Beside a Kafka cluster"). An unclean election leaves records in the bucket that no replica
-has any more: segments with such are not counted from now on, and the leader's take their place.
+Blocking (remote/LAYOUT.md, "Beside a Kafka cluster"). After an unclean election, the bucket can have records that no
+replica has. Their segments stop being authoritative, and the new leader's segments replace them.
 """
 
 import logging
@@ -30,7 +30,8 @@ _END = 2**62
 
 @dataclass(frozen=True, slots=True)
 class Torn:
-    """A segment whose records from offset *stop* on no replica has any more; those before are the partition's."""
+    """A remote segment whose records are valid before offset *stop*, and were discarded by an election from there
+    on."""
 
     segment: RemoteSegment
     stop: int
@@ -39,13 +40,13 @@ class Torn:
 @dataclass(frozen=True, slots=True)
 class Taken:
     head: Head | None
-    """As it was before: it says which older segments count."""
+    """The head before the takeover, which determines the authoritative older segments."""
     torn: Torn | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class Taking:
-    """*now_ms* gives the bucket's clock; what does not count any more stays for *keep_ms*. Any thread."""
+    """*now_ms* returns the bucket server's time. Superseded segments are kept for *keep_ms*. Usable from any thread."""
 
     bucket: Bucket
     catalog: Catalog
@@ -53,60 +54,71 @@ class Taking:
     keep_ms: int
 
     def take(self, name: TopicPartition, part: PartitionId, epoch: int, epochs: Sequence[EpochStart]) -> Taken:
-        """Fill the catalog with what the bucket has of *part*, which this broker leads in *epoch*; *epochs* are those
-        of its log. Write the head then, and call `again`.
+        """Load *part* into the catalog. The broker leads it in *epoch*, and its log has *epochs*.
 
-        Raises ClaimLost when another broker has led it since, StartRefused, RemoteUnavailable.
+        The caller must then write the head and call `reload`. Raises ClaimLost if another broker has led it in a later
+        epoch, StartRefused, RemoteUnavailable.
         """
-        head, rotten = self._head(name, part)
+        head, is_head_corrupt = self._read_head(name, part)
         if head is not None and head.node is not None and head.epoch > epoch:
-            raise ClaimLost(f"{name}: broker {head.node} leads it since epoch {head.epoch}, this one did in {epoch}")
-        if head is None or head.node is None:  # `serve --recover` may have taken the bucket while this one runs
+            raise ClaimLost(
+                f"{name}: broker {head.node} leads the partition in epoch {head.epoch}, later than this broker's "
+                f"{epoch}"
+            )
+        if head is None or head.node is None:  # `serve --recover` may have claimed the bucket since startup
             require_unclaimed(self.bucket)
         self.catalog.forget(part)
-        return Taken(head, self._look(name, part, head, epochs, rotten=rotten))
+        return Taken(head, self._load_segments(name, part, head, epochs, is_head_corrupt=is_head_corrupt))
 
-    def again(self, name: TopicPartition, part: PartitionId, taken: Taken, epochs: Sequence[EpochStart]) -> Taken:
-        """The last copy of the leader before may have been committed while the head was written: it counts, too."""
-        head = None if taken.head is None else replace(taken.head, copied_to=None)  # that may have been taken back
-        torn = self._look(name, part, head, epochs, rotten=False)
-        return Taken(taken.head, taken.torn if torn is None else torn)
+    def again(self, name: TopicPartition, part: PartitionId, previous: Taken, epochs: Sequence[EpochStart]) -> Taken:
+        """List again, because the previous leader may have committed one more segment while the head was being
+        written."""
+        # the remote end offset may have been rewound
+        head = None if previous.head is None else replace(previous.head, copied_to=None)
+        diverged = self._load_segments(name, part, head, epochs, is_head_corrupt=False)
+        return Taken(previous.head, previous.torn if diverged is None else diverged)
 
-    def _head(self, name: TopicPartition, part: PartitionId) -> tuple[Head | None, bool]:
-        """And whether there is one that does not parse: the manifests then say what the bucket has."""
+    def _read_head(self, name: TopicPartition, part: PartitionId) -> tuple[Head | None, bool]:
+        """Return the head, and whether it is corrupt. If it is, the manifests are used instead."""
         bucket = self.bucket
         try:
             stored = read_head(bucket.store, bucket.keys, name.topic, part.topic_id, part.partition)
         except NewerFormat:
             raise
         except CorruptFile as error:
-            log.error("a head does not parse, the manifests say what the bucket has of its partition: %s", error)
+            log.error("cannot parse the partition's head; using its manifests instead: %s", error)
             return None, True
         return None if stored is None else stored.head, False
 
-    def _look(
-        self, name: TopicPartition, part: PartitionId, head: Head | None, epochs: Sequence[EpochStart], *, rotten: bool
+    def _load_segments(
+        self,
+        name: TopicPartition,
+        part: PartitionId,
+        head: Head | None,
+        epochs: Sequence[EpochStart],
+        *,
+        is_head_corrupt: bool,
     ) -> Torn | None:
         bucket, catalog = self.bucket, self.catalog
         folder = bucket.keys.partition_folder(name.topic, part.topic_id, part.partition)
         listed = list_segments(bucket.store, bucket.keys, folder)
-        found = PartIntake(bucket, catalog, self.now_ms).take(part, listed, head, rotten=rotten)
+        found = PartIntake(bucket, catalog, self.now_ms).take(part, listed, head, rotten=is_head_corrupt)
         catalog.know(part, name.topic)
-        dead_from = differs_at(epochs, (row.remote for row in found.counting), _END)
-        dead = [row for row in found.counting if dead_from is not None and row.remote.next_base > dead_from]
-        if found.losers or dead:
-            catalog.deleting(*found.losers, *dead, due_ms=self.now_ms() + self.keep_ms)
-        if dead_from is None:
+        diverges_at = differs_at(epochs, (row.remote for row in found.counting), _END)
+        divergent = [row for row in found.counting if diverges_at is not None and row.remote.next_base > diverges_at]
+        if found.losers or divergent:
+            catalog.deleting(*found.losers, *divergent, due_ms=self.now_ms() + self.keep_ms)
+        if diverges_at is None:
             return None
-        return self._go_back(name, part, dead_from, dead)
+        return self._rewind(name, part, diverges_at, divergent)
 
-    def _go_back(
-        self, name: TopicPartition, part: PartitionId, dead_from: int, dead: Sequence[CatalogSegment]
+    def _rewind(
+        self, name: TopicPartition, part: PartitionId, diverges_at: int, divergent: Sequence[CatalogSegment]
     ) -> Torn | None:
-        first = dead[0].remote
+        first = divergent[0].remote
         log.warning(
-            "records in the bucket are of no replica any more: an unclean election has dropped them",
-            extra={"partition": str(name), "from": dead_from, "segments": len(dead)},
+            "an unclean leader election discarded records that are already in the bucket",
+            extra={"partition": str(name), "from": diverges_at, "segments": len(divergent)},
         )
-        self.catalog.rewind(part, min(first.base, dead_from))
-        return Torn(first, dead_from) if first.base < dead_from else None
+        self.catalog.rewind(part, min(first.base, diverges_at))
+        return Torn(first, diverges_at) if first.base < diverges_at else None

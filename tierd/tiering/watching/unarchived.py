@@ -59,21 +59,24 @@ class UnarchivedPartitions:
 
     def refresh(self) -> list[_Finding]:
         """Return the current findings and start the grace period of new ones."""
-        unsure = self.keeping.pins.unsure_ends
-        checked = (self._check_replica(one, has_unsure_pins=one.id in unsure) for one in self.known.replicas.values())
+        unconfirmed = self.keeping.pins.unsure_ends
+        checked = (
+            self._check_replica(item, has_unconfirmed_pins=item.id in unconfirmed)
+            for item in self.known.replicas.values()
+        )
         findings = [*filter(None, checked), *self._find_missing()]
         deadline_ms = self.clock.monotonic_ms() + GRACE_MS
-        self._report_at_ms = {one.name: self._report_at_ms.get(one.name, deadline_ms) for one in findings}
+        self._report_at_ms = {item.name: self._report_at_ms.get(item.name, deadline_ms) for item in findings}
         return findings
 
-    def _check_replica(self, replica: Replica, *, has_unsure_pins: bool) -> _Finding | None:
+    def _check_replica(self, replica: Replica, *, has_unconfirmed_pins: bool) -> _Finding | None:
         if not self.known.is_wanted(replica) or replica.name.topic in self.asking.cluster.denied:
             return None
         if self.known.is_in_sync(replica) and not self.ids.is_confirmed(replica):
             return self._check_unconfirmed(replica)
         if self.known.leads(replica):
             return self._check_led(replica)
-        if has_unsure_pins and (reason := self._explain_missing_leader(replica)):
+        if has_unconfirmed_pins and (reason := self._explain_missing_leader(replica)):
             return _Finding(replica.name, reason, is_transient=True)
         return None  # the leader's instance archives it, or this one fills in its stable pins
 
@@ -119,7 +122,7 @@ class UnarchivedPartitions:
         led = self.asking.cluster.led_by.get(self.known.node, frozenset())
         if replicas.failed or self.keeping.log_dirs.left_out or self.asking.silence:
             return  # the cause is reported already, or the leaders are out of date
-        found = {one.name for one in replicas.by_id.values() if self.known.get_placement(one) is not None}
+        found = {replica.name for replica in replicas.by_id.values() if self.known.get_placement(replica) is not None}
         for name in sorted(led - found):
             topic = self.known.topics.get(name.topic)
             is_excluded = topic is not None and topic.compacted and not self.known.compacted_too

@@ -1,4 +1,4 @@
-"""What is known of a Kafka broker's partitions: from its directories, and from its cluster."""
+"""Value types for watch mode: local replicas, pinned segments, end offsets and cluster metadata."""
 
 import hashlib
 import os
@@ -18,17 +18,17 @@ _PROCESS_SALT = os.urandom(ID_BYTES)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Replica:
-    """One partition directory of the broker, as a look at it has found it."""
+    """A partition directory of the broker, as found by a scan."""
 
     name: TopicPartition
     id: PartitionId
     directory: Path
     bases: tuple[int, ...]
-    """Base offsets of its `.log` files, ascending; the last one is still written to. Never empty."""
+    """The ascending base offsets of its `.log` files. Never empty; the last one is the active segment."""
     leaving: tuple[int, ...] = ()
-    """Base offsets of files below these that Kafka has renamed and deletes within a minute, ascending."""
+    """The ascending base offsets of earlier segments that Kafka has renamed to `.deleted` and will soon delete."""
     removed: bool = False
-    """Kafka has renamed the directory, and serves it no more."""
+    """Whether Kafka has renamed the directory and no longer serves it."""
     swapped: frozenset[str] = frozenset()
     """Files whose current content is still under their `.swap` name, because compaction has not finished."""
     superseded: frozenset[str] = frozenset()
@@ -75,29 +75,30 @@ def derive_provisional_id(identity: DirectoryIdentity) -> Uuid:
 
 @dataclass(frozen=True)
 class Stock:
-    """Closed segments of one partition that stay on this disk until the bucket has them, ascending."""
+    """The closed segments of one partition that are kept until the bucket has them, in offset order."""
 
     directory: Path
-    """Where they lie under Kafka's names, with what belongs to them."""
+    """The folder that has their files, under Kafka's names."""
     closed: tuple[SegmentView, ...]
     unsure: frozenset[int] = frozenset()
-    """Bases of those that are not known to lie below the last stable offset: a replica may still cut them off."""
+    """The base offsets of the segments not known to be below the last stable offset. They may still be truncated."""
     joined_from: int = 0
-    """From this offset on they lead without a hole to Kafka's log. What is unsure below it stays so."""
+    """From this offset, the segments are contiguous with Kafka's log. Unconfirmed segments below it stay
+    unconfirmed."""
     lost: tuple[Span, ...] = ()
     """Offsets within these segments whose records are missing although Kafka's index files mention them."""
 
     @cached_property
     def stable(self) -> "Stock":
-        return Stock(self.directory, tuple(one for one in self.closed if one.base not in self.unsure))
+        return Stock(self.directory, tuple(segment for segment in self.closed if segment.base not in self.unsure))
 
     @property
     def spans(self) -> list[Span]:
-        return [(one.base, one.next_base) for one in self.closed]
+        return [(segment.base, segment.next_base) for segment in self.closed]
 
 
 def joined_from(closed: Sequence[SegmentView], start: int) -> int:
-    """Where the run of *closed* segments begins that ends exactly at *start*."""
+    """Return the base offset of the contiguous run of *closed* segments that ends exactly at *start*."""
     for segment in reversed(closed):
         if segment.next_base == start:
             start = segment.base
@@ -106,7 +107,7 @@ def joined_from(closed: Sequence[SegmentView], start: int) -> int:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ends:
-    """How far one partition may be read and copied, as its leader says."""
+    """The offsets up to which a partition may be read and uploaded, as reported by its leader."""
 
     high_watermark: int
     last_stable: int
@@ -115,16 +116,16 @@ class Ends:
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """Which brokers have one partition, as the cluster's controller has last decided."""
+    """A partition's leader and in-sync replicas, according to the cluster metadata."""
 
     leader: int | None
-    """None: nobody leads it now."""
+    """None if the partition has no leader."""
     in_sync: frozenset[int]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterTopic:
-    """One topic as the cluster knows it; another topic of the same name has another id."""
+    """A topic's cluster metadata. A re-created topic has a different id."""
 
     id: Uuid
     """NO_ID if the cluster has no topic ids."""

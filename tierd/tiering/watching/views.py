@@ -1,4 +1,4 @@
-"""What the copier sees of a partition that a Kafka broker leads. Pure."""
+"""Builds the PartitionView that the copier sees for a partition that the watched broker leads."""
 
 from dataclasses import replace
 
@@ -8,52 +8,53 @@ from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.watching.values import Ends, Stock
 
 
-def across(stock: Stock, copied_to: int | None) -> SegmentView | None:
-    """The segment with records on both sides of *copied_to*: only its end is still to be copied."""
+def across(pinned: Stock, copied_to: int | None) -> SegmentView | None:
+    """Return the segment that has records on both sides of *copied_to*, of which only the end must be uploaded."""
     if copied_to is None:
         return None
-    return next((one for one in stock.closed if one.base < copied_to < one.next_base), None)
+    return next((segment for segment in pinned.closed if segment.base < copied_to < segment.next_base), None)
 
 
-def in_a_row(stock: Stock, copied_to: int) -> Stock:
-    """What the copier may take as it is, one after the other: up to the first segment that has to be cut."""
-    row: list[SegmentView] = []
+def in_a_row(pinned: Stock, copied_to: int) -> Stock:
+    """Return the segments that can be uploaded unchanged, up to the first one that must be split."""
+    segments: list[SegmentView] = []
     end = copied_to
-    for one in stock.closed:
-        if one.base in stock.unsure and one.base < stock.joined_from:
+    for segment in pinned.closed:
+        if segment.base in pinned.unsure and segment.base < pinned.joined_from:
             continue
-        if one.next_base > copied_to and one.base < end:
+        if segment.next_base > copied_to and segment.base < end:
             break
-        row.append(one)
-        end = max(end, one.next_base)
-    return replace(stock, closed=tuple(row))
+        segments.append(segment)
+        end = max(end, segment.next_base)
+    return replace(pinned, closed=tuple(segments))
 
 
 def view_of(
     name: TopicPartition,
     part: PartitionId,
-    stock: Stock,
+    pinned: Stock,
     ends: Ends,
     settings: TopicSettings,
     log_start: int,
 ) -> PartitionView:
-    """What lies below the high watermark is on as many replicas as the cluster wants: nothing waits for a flush here.
-    Local retention is Kafka's."""
-    end = stock.closed[-1].next_base if stock.closed else log_start
+    """Records below the high watermark are replicated, so no flush is awaited. Local retention is left to Kafka."""
+    end = pinned.closed[-1].next_base if pinned.closed else log_start
     return PartitionView(
         name=name,
         id=part,
-        directory=stock.directory,
+        directory=pinned.directory,
         settings=replace(settings, local_retention_ms=None, local_retention_bytes=None),
         log_start=log_start,
-        local_start=stock.closed[0].base if stock.closed else end,
+        local_start=pinned.closed[0].base if pinned.closed else end,
         log_end=max(end, ends.high_watermark),
-        last_stable=min([ends.last_stable, *(one.base for one in stock.closed if one.base in stock.unsure)]),
+        last_stable=min(
+            [ends.last_stable, *(segment.base for segment in pinned.closed if segment.base in pinned.unsure)]
+        ),
         recovery_point=ends.high_watermark,
         leader_epoch=ends.leader_epoch,
-        closed=stock.closed,
+        closed=pinned.closed,
         active_base=end,
         active_bytes=0,
         active_append_ms=None,
-        pinned_by=f"the cluster says that the last stable offset is {ends.last_stable}",
+        pinned_by=f"the cluster reports last stable offset {ends.last_stable}",
     )

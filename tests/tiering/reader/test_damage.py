@@ -122,10 +122,10 @@ def test_a_segment_deleted_meanwhile_is_looked_up_again(tmp_path: Path) -> None:
 
     async def work() -> None:
         async with reader_of(log, tmp_path) as reader:
-            with pytest.raises(CorruptFile, match="not in the bucket"):
+            with pytest.raises(CorruptFile, match="no longer in the bucket"):
                 await reader.read(PART, 5, max_bytes=1, stop=FAR, committed=False)
             log.store.before = gone_from_catalog_too
-            with pytest.raises(CorruptFile, match="no segment in the bucket"):
+            with pytest.raises(CorruptFile, match="missing from the bucket"):
                 await reader.read(PART, 5, max_bytes=1, stop=FAR, committed=False)
             assert content(await reader.read(PART, 120, max_bytes=1, stop=FAR, committed=False))
 
@@ -144,7 +144,7 @@ def test_a_damaged_object_is_said_ever_more_rarely(tmp_path: Path, caplog: pytes
                     await reader.read(PART, 0, max_bytes=900, stop=FAR, committed=False)
 
     run(work)
-    assert [vars(record)["times"] for record in caplog.records if "bad range" in record.message] == [1, 2, 4]
+    assert [vars(record)["times"] for record in caplog.records if "corrupt range" in record.message] == [1, 2, 4]
 
 
 def test_another_object_in_its_place_is_not_read(tmp_path: Path) -> None:
@@ -154,7 +154,7 @@ def test_another_object_in_its_place_is_not_read(tmp_path: Path) -> None:
 
     async def work() -> None:
         async with reader_of(log, tmp_path) as reader:
-            with pytest.raises(CorruptFile, match="another object"):
+            with pytest.raises(CorruptFile, match="has been replaced"):
                 await reader.read(PART, 5, max_bytes=1, stop=FAR, committed=False)
 
     run(work)

@@ -70,9 +70,7 @@ def test_never_more_than_the_share_and_ranges_within_their_limits(run: int, take
 
 async def settled(reader: RemoteReader) -> None:
     """Nothing is under way any more."""
-    while reader._indexes_ahead or any(
-        slot.landing for slots in reader._pool._segments.values() for slot in slots.all()
-    ):
+    while reader._index_loads or any(slot.landing for slots in reader._pool._segments.values() for slot in slots.all()):
         await asyncio.sleep(0)
 
 

@@ -289,7 +289,7 @@ def test_a_sequential_reader_is_read_ahead_of_and_a_random_one_is_not(tmp_path: 
     async def settled(reader: RemoteReader) -> None:
         while (
             any(slot.landing for slots in reader._pool._segments.values() for slot in slots.all())
-            or reader._indexes_ahead
+            or reader._index_loads
         ):
             await asyncio.sleep(0)
 

@@ -98,7 +98,7 @@ async def _settled(reader: RemoteReader) -> None:
     """Nothing is under way any more."""
     while True:
         landing = [slot.landing for slots in reader._pool._segments.values() for slot in slots.all() if slot.landing]
-        under_way = [*landing, *reader._indexes_ahead.values(), *reader._indexes._loading.values()]
+        under_way = [*landing, *reader._index_loads.values(), *reader._indexes._loading.values()]
         if not under_way:
             return
         await asyncio.gather(*under_way, return_exceptions=True)

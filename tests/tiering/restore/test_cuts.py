@@ -204,7 +204,7 @@ def test_a_cut_in_what_is_lost_is_refused(tmp_path: Path) -> None:
     store, rows = recorded_bucket("plain")
     replaced(store, next(one.log_key for one in rows.segments if one.base == 60), flip)
     restoring = Restoring(Bucket(store, KEYS, "memory:"), tmp_path)
-    with pytest.raises(CutUnknown, match="plain-0 cannot be cut there"):
+    with pytest.raises(CutUnknown, match="cannot find the restore point of plain-0"):
         restoring.plan(ends={"plain-0": 90})
     assert [one.log_end for one in restoring.plan(ends={"plain-0": 150}).partitions] == [150]
 

@@ -191,14 +191,14 @@ def test_another_topic_of_the_name_is_not_taken_for_it(tmp_path: Path) -> None:
     restoring, _ = recorded(tmp_path)
     restoring()
     restoring.journal = Journal(asked=Asked(url=restoring.bucket.url))
-    with pytest.raises(StartRefused, match="of another topic"):
+    with pytest.raises(StartRefused, match="belongs to another topic"):
         restoring()
 
 
 def test_it_does_not_begin_without_room(tmp_path: Path) -> None:
     restoring, _ = recorded(tmp_path)
     restoring.disk = Small()
-    with pytest.raises(DiskFull, match=r"20000 bytes free, .* bytes are to come"):
+    with pytest.raises(DiskFull, match=r"bytes are needed and 20000 are free"):
         restoring()
     assert list(restoring.to.iterdir()) == []
 
@@ -215,7 +215,7 @@ def test_only_what_is_asked_for(tmp_path: Path) -> None:
     assert [one.topic.name for one in restoring.plan("plain").topics] == ["plain"]
     with pytest.raises(Usage, match="no topic 'plane': did you mean plain"):
         restoring.plan("plane")
-    with pytest.raises(StartRefused, match="holds nothing that can be restored"):
+    with pytest.raises(StartRefused, match="contains no topic to restore"):
         Restoring(Bucket(MemoryStore(FakeClock()), KEYS, "memory:"), tmp_path).plan()
 
 

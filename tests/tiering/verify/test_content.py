@@ -180,7 +180,7 @@ def test_an_epoch_that_the_manifest_does_not_have(segment: Segment) -> None:
     told = segment.told
     segment.told = replace(told, epochs=(EpochStart(told.epochs[0].epoch + 1, told.base),))
     (found,) = segment.check()
-    assert "has epoch" in found.reason
+    assert "has leader epoch" in found.reason
 
 
 def test_a_largest_timestamp_that_is_another_is_a_warning(segment: Segment) -> None:
@@ -190,7 +190,7 @@ def test_a_largest_timestamp_that_is_another_is_a_warning(segment: Segment) -> N
 
 def test_a_log_that_goes_on_behind_the_segment(segment: Segment) -> None:
     segment.told = replace(segment.told, next_base=segment.told.next_base - 5)
-    assert any("behind the segment's end" in one.reason for one in segment.check())
+    assert any("past the end of the segment" in one.reason for one in segment.check())
 
 
 def test_aborted_transactions_are_named_by_the_index_and_by_nothing_else() -> None:
@@ -201,7 +201,7 @@ def test_aborted_transactions_are_named_by_the_index_and_by_nothing_else() -> No
     lost = 0
     for segment in with_aborts:
         found = segment.check(files=replace(segment.files, transaction=None))
-        lost += any("is not named" in one.reason for one in found)
+        lost += any("no entry for the transaction" in one.reason for one in found)
         assert segment.files.transaction is not None
         raw = bytearray(segment.files.transaction)
         raw[2:10] = (12345).to_bytes(8, "big")  # the producer

@@ -127,7 +127,7 @@ def test_nothing_is_written_through_a_counted_store(tmp_path: Path) -> None:
 
 def test_another_prefix_is_not_taken_for_a_whole_archive(tmp_path: Path) -> None:
     def work(bench: Bench, look: Looked, rows: list[RemoteSegment]) -> None:
-        with pytest.raises(NothingThere, match="no archive and no segment"):
+        with pytest.raises(NothingThere, match="no tierd archive and no segments"):
             Looked(Bucket(bench.store, Keys("q/"), "memory:q/"))()
 
     with_copy(tmp_path, work)

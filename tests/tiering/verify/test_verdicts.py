@@ -119,7 +119,7 @@ def test_an_object_that_is_missing_is_named(kind: ObjectKind) -> None:
     entries = segment(1, 0, 10), segment(2, 10, 20)
     judged = judge(facts(seen(entries[0], kind), seen(entries[1]), head=head(*entries, log_start=4, copied_to=20)))
     assert told(judged) == [(FAILURE, 4, 10)]
-    assert judged.findings[0].reason.endswith(f"{kind} is not there")
+    assert judged.findings[0].reason.endswith(f"{kind} is missing")
 
 
 def test_holes_in_front_between_and_behind() -> None:

@@ -118,8 +118,8 @@ def test_a_manifest_of_another_segment_and_one_that_says_other_sizes(tmp_path: P
         longer = encode_manifest(replace(manifest, next_base=manifest.next_base + 1))
         replaced(bench.store, rows[3].manifest_key, lambda _: longer)
         report = look()
-        assert "is that of another segment" in reasons(report)
-        assert "the head says" in reasons(report)
+        assert "describes another segment" in reasons(report)
+        assert "the head records" in reasons(report)
         assert [one[1:] for one in told(report) if one[0] is Verdict.FAILURE] == [
             (rows[1].base, rows[1].next_base),
             (rows[3].base, rows[3].next_base),

@@ -62,7 +62,7 @@ def test_no_batch_is_cut_through(tmp_path: Path) -> None:
     segment = view_of(recorded, TopicSettings()).closed[0]
     raw = (recorded / names.log_file(segment.base)).read_bytes()
     long = next(header for _, header in walk(raw) if header.next_offset - header.base_offset > 1)
-    with pytest.raises(CorruptFile, match="a batch lies across"):
+    with pytest.raises(CorruptFile, match="a batch spans offset"):
         cut_out(PosixDisk(), recorded, tmp_path / "cut", segment, long.base_offset + 1, segment.next_base)
 
 

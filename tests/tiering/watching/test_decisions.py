@@ -114,10 +114,10 @@ def test_how_long_a_backlog_takes_is_said_topic_by_topic() -> None:
     assert pace.bytes_s == pytest.approx(2_000, rel=0.1)
     waiting = [Behind("orders", 0, [600_000] * 3), Behind("orders", 600_000, []), Behind("clicks", 0, [600_000])]
     assert list(backlog(waiting, 2_000)) == [
-        "clicks: 0 % archived, 1 segments with 600000 bytes wait; about 10 min to go",
-        "orders: 25 % archived, 3 segments with 1800000 bytes wait; about 20 min to go",
+        "clicks: 0 % archived, 1 segments (600000 bytes) pending; about 10 min remaining",
+        "orders: 25 % archived, 3 segments (1800000 bytes) pending; about 20 min remaining",
     ]
     assert list(backlog(waiting, 100_000)) == []
     assert list(backlog(waiting[1:], 0)) == [
-        "clicks: 0 % archived, 1 segments with 600000 bytes wait; nothing has been copied lately"
+        "clicks: 0 % archived, 1 segments (600000 bytes) pending; no recent uploads"
     ]

@@ -59,5 +59,5 @@ def test_what_cannot_be_watched_is_said(tmp_path: Path, caplog: pytest.LogCaptur
     with caplog.at_level(logging.WARNING):
         asyncio.run(main())
     (told,) = caplog.records
-    assert "only found by looking" in told.message
+    assert "found only by periodic scans" in told.message
     assert vars(told)["log_dir"] == str(tmp_path / "away")

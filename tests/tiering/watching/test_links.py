@@ -31,7 +31,7 @@ def test_a_log_directory_that_is_a_mount_point(tmp_path: Path) -> None:
         (log_dir / "logs").mkdir()
         (log_dir / "logs" / "meta.properties").touch()
         assert why_no_links(PosixDisk(), log_dir / "logs", log_dir / "pins") is None
-        assert "another mount" in (why_no_links(PosixDisk(), log_dir / "logs", tmp_path / "pins") or "")
+        assert "different mounts" in (why_no_links(PosixDisk(), log_dir / "logs", tmp_path / "pins") or "")
 
 
 @pytest.mark.parametrize(

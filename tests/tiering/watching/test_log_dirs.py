@@ -51,9 +51,9 @@ def test_the_disk_of_another_broker_is_never_taken_up(tmp_path: Path) -> None:
     ours, late = disk(tmp_path / "ours"), Watched(tmp_path / "late")
     with pytest.raises(StartRefused, match=r"meta\.properties"):
         opened(late)
-    with pytest.raises(StartRefused, match="it is of node 1"):
+    with pytest.raises(StartRefused, match="belongs to node 1"):
         opened(ours, node_id=2)
     log_dirs = opened(ours, late)
     disk(late.root, cluster="other")
     assert not log_dirs.renew()
-    assert "of cluster other" in log_dirs.left_out[late.log_dir]
+    assert "belongs to cluster other" in log_dirs.left_out[late.log_dir]

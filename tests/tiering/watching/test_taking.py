@@ -99,7 +99,7 @@ def test_what_the_leader_before_commits_at_the_last_moment_counts(led: Led) -> N
 
 def test_a_leader_of_yesterday_takes_nothing(led: Led) -> None:
     led.write_head(7, node=2)
-    with pytest.raises(ClaimLost, match="broker 2 leads it since epoch 7"):
+    with pytest.raises(ClaimLost, match="broker 2 leads the partition in epoch 7"):
         led.take(6, (6, 0))
 
 

@@ -101,7 +101,7 @@ class Restore:
         free = self.disk.free_bytes(self.root)
         if needed and needed + _SLACK_BYTES > free:
             raise DiskFull(
-                f"not enough space in {self.root}: {needed} bytes are needed and {free} are free; free size_bytes "
+                f"not enough space in {self.root}: {needed} bytes are needed and {free} are free; free some "
                 "space, or restore fewer topics with --topic"
             )
 

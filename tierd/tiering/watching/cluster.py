@@ -133,7 +133,8 @@ class Cluster:
     def notes(self) -> Iterator[str]:
         """Yield warnings about topic settings that put records at risk."""
         if at_risk := [name for name, details in self._details.copy().items() if details.delete_delay_ms < _PIN_MS]:
-            yield f"{_describe_topics(at_risk)}: Kafka may delete a segment before it is pinned; raise file.delete.delay.ms"
+            topics = _describe_topics(at_risk)
+            yield f"{topics}: Kafka may delete a segment before it is pinned; raise file.delete.delay.ms"
 
     def ends(self, partitions: Collection[TopicPartition]) -> dict[TopicPartition, Ends]:
         """Query the end offsets with two requests per leader. Partitions without a responding leader are omitted."""

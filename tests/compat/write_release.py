@@ -169,10 +169,8 @@ def write_own(checkout):
     assert installation.run("users", "add", USER, *installation.config, stdin=PASSWORD).code == 0
     with installation.serve() as daemon:
         workload = Workload(daemon.address)
-        for topic in ("plain", "transactions", "gap"):
+        for topic in ("plain", "transactions", "gap", "no-max-timestamp"):
             workload.create(topic, {"max.message.bytes": "2000000"})
-        # By its record's timestamp this topic has expired. By the time of its append it has not.
-        workload.create("no-max-timestamp", {"retention.ms": str(50 * 365 * DAY_MS)})
         workload.write_without_max_timestamp("no-max-timestamp")
         for _ in range(2):
             _write_round(workload, ("plain", "gap"))

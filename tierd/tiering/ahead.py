@@ -1,4 +1,4 @@
-"""Looks ahead in a catalog, for `tierd retention --dry-run`, by the decisions of the pass; with or without a daemon."""
+"""Builds retention previews from the catalog, with or without a running daemon."""
 
 from collections.abc import Collection, Iterable
 
@@ -11,15 +11,15 @@ from tierd.tiering.lifecycle import CopyState
 from tierd.tiering.outlook import Outlook, outlook, outlook_of_released
 from tierd.tiering.rows import CatalogPartition, CatalogSegment
 
-_EVER = 2**62
+_END_OF_TIME_MS = 2**62
 
 
 def copies(catalog: Catalog, view: PartitionView, lost: Collection[Uuid]) -> list[SegmentView]:
-    """What the bucket has of the closed segments, without those that it has *lost*."""
+    """Return the committed copies of the local closed segments, except the *lost* ones."""
     if not view.closed:
         return []
     committed = catalog.in_range(view.id, view.closed[0].base, view.closed[-1].next_base)
-    return [one.view for one in committed if one.segment_id not in lost]
+    return [segment.view for segment in committed if segment.segment_id not in lost]
 
 
 def look(
@@ -31,33 +31,33 @@ def look(
     within_ms: int,
     given_up: int = 0,
 ) -> Outlook:
-    """Of a partition that has logs; *copied* as `copies` gives it."""
+    """Preview a partition that has a local log. *copied* is the result of `intact_copies`."""
     settings, until_ms = view.settings, now_ms + within_ms
     limited = settings.retention_ms is not None or settings.retention_bytes is not None
-    rows = catalog.segments(view.id) if limited else _going_already(catalog, view.id)
+    rows = catalog.segments(view.id) if limited else _pending_deletion(catalog, view.id)
     committed = [row.remote.view for row in rows if row.state is CopyState.COPY_FINISHED]
-    leaving = total_going(view, committed, now_ms=now_ms, until_ms=until_ms)
+    expiring = total_going(view, committed, now_ms=now_ms, until_ms=until_ms)
     local = local_going(
         view,
-        [(one.base, one.next_base) for one in copied],
+        [(segment.base, segment.next_base) for segment in copied],
         now_ms=now_ms,
         until_ms=until_ms,
         given_up=given_up,
-        leaving=leaving,
+        leaving=expiring,
     )
-    return outlook(view, leaving, local, rows, delay_ms=delay_of(catalog.partition(view.id)), now_ms=now_ms)
+    return outlook(view, expiring, local, rows, delay_ms=delay_of(catalog.partition(view.id)), now_ms=now_ms)
 
 
 def look_at_released(catalog: Catalog, row: CatalogPartition, *, deleted: bool) -> Outlook:
-    """Of a partition of which nothing else goes: its topic is *deleted*, or is not tiered any more."""
-    rows = _going_already(catalog, row.part)
+    """Preview a partition whose topic is *deleted* or no longer tiered: only its released segments are pending."""
+    rows = _pending_deletion(catalog, row.part)
     return outlook_of_released(row.part, row.topic, rows, delay_ms=delay_of(row), deleted=deleted)
 
 
 def delay_of(row: CatalogPartition | None) -> int:
-    """How long objects of the partition stay in the bucket once they are released."""
+    """Return how long the partition's objects stay in the bucket after they are released."""
     return DAY_MS if row is None or row.delete_delay_ms is None else row.delete_delay_ms
 
 
-def _going_already(catalog: Catalog, part: PartitionId) -> list[CatalogSegment]:
-    return [*catalog.released_before(part, _EVER), *catalog.segments(part, CopyState.DELETE_STARTED)]
+def _pending_deletion(catalog: Catalog, part: PartitionId) -> list[CatalogSegment]:
+    return [*catalog.released_before(part, _END_OF_TIME_MS), *catalog.segments(part, CopyState.DELETE_STARTED)]

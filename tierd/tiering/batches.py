@@ -1,4 +1,4 @@
-"""The batches of a segment one after the other, also straight out of the bucket. Blocking."""
+"""Iterates over the record batches of a local or remote segment. Blocking."""
 
 from collections.abc import Iterable, Iterator
 
@@ -14,12 +14,12 @@ from tierd.tiering.verify.look import read_manifest
 from tierd.tiering.verify.segment import LogStream
 
 Batches = Iterable[tuple[int, BatchHeader, bytes | memoryview]]
-"""(position, header, bytes); the bytes are empty for a batch larger than the scan window, unless it is a control batch
-or lacks its max timestamp."""
+"""Tuples of position, header and bytes. The bytes are empty for a batch larger than the scan window, unless it is a
+control batch or lacks its max timestamp."""
 
 
 def batches_of(scan: SegmentScan) -> Iterator[tuple[int, BatchHeader, bytes | memoryview]]:
-    """Raises CorruptFile where the segment is not good to its end."""
+    """Raise CorruptFile at the first invalid or truncated batch."""
     for position, header in scan:
         with_bytes = header.size_bytes <= WINDOW_BYTES or header.control or header.lacks_max_timestamp
         yield position, header, scan.batch(header) if with_bytes else b""
@@ -27,7 +27,7 @@ def batches_of(scan: SegmentScan) -> Iterator[tuple[int, BatchHeader, bytes | me
 
 
 def remote_batches(bucket: Bucket, segment: RemoteSegment, size_bytes: int | None = None) -> Batches:
-    """Of the segment, or of its first *size_bytes*. Raises NotFound, CorruptFile, KeyMissing, RemoteUnavailable."""
+    """Stream the segment, or its first *size_bytes*. Raises NotFound, CorruptFile, KeyMissing, RemoteUnavailable."""
     if not segment.size_bytes:
         return ()
     manifest, _ = read_manifest(bucket, segment.stem)
@@ -37,7 +37,6 @@ def remote_batches(bucket: Bucket, segment: RemoteSegment, size_bytes: int | Non
 
 
 def replayed(producers: Producers, batches: Batches) -> Producers:
-    """*producers*, once they have taken in all *batches*."""
     for _, header, batch in batches:
         take_in(producers, header, batch, 0)
     return producers

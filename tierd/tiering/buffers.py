@@ -1,14 +1,14 @@
-"""Memory for the parts of segments on their way to the bucket, used again and again.
-
-Fresh memory for each part would cost more CPU (the kernel clears its pages) than reading the part does.
-"""
+"""Uploads one object, with a single PUT if it fits into one part and as a multipart upload otherwise. Blocking."""
 
 import mmap
 import threading
 
 
 class PartBuffers:
-    """Any thread. Memory of *part_bytes* each; no more of them exist than were taken at one time."""
+    """A thread-safe pool of part-sized buffers. It grows to the largest number that were in use at once.
+
+    Buffers are reused because having the kernel zero fresh pages costs more CPU than reading the part.
+    """
 
     def __init__(self, part_bytes: int) -> None:
         self.part_bytes = part_bytes
@@ -16,18 +16,16 @@ class PartBuffers:
         self._lock = threading.Lock()
 
     def take(self) -> memoryview:
-        """A buffer whose content is whatever it last held."""
+        """Return a buffer with arbitrary content."""
         with self._lock:
             if self._free:
                 return self._free.pop()
         return memoryview(mmap.mmap(-1, self.part_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS))
 
     def give(self, *buffers: memoryview) -> None:
-        """Back from `take`; nobody reads or writes them any more."""
         with self._lock:
             self._free.extend(buffers)
 
     def trim(self) -> None:
-        """Let the free ones go: nothing is copied now."""
         with self._lock:
             self._free.clear()

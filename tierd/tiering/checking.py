@@ -1,7 +1,6 @@
-"""`tierd verify` by the clock: in a daily window, within a budget, until all of the bucket has been looked at.
+"""Runs `tierd verify` on a schedule: in a daily window and within a request budget, until the bucket is covered.
 
-Where it finds damage the tierer reads those segments itself before it believes it (`suspects`), and copies them again
-where the disk has them.
+Corrupt ranges are passed to the `IntegrityChecker`, which confirms them and has them uploaded again if possible.
 """
 
 import logging
@@ -15,7 +14,7 @@ from tierd.config.state_files import VERIFY_BY_CLOCK
 from tierd.tiering.state import TierState
 from tierd.tiering.verify import standing
 from tierd.tiering.verify.local_state import read_local_state
-from tierd.tiering.verify.run import Progress, Report, Verify
+from tierd.tiering.verify.run import Report, Verify
 from tierd.tiering.verify.spending import Budget
 from tierd.tiering.verify.standing import Standing
 from tierd.tiering.verify.verdicts import Verdict
@@ -23,104 +22,99 @@ from tierd.tiering.verify.verdicts import Verdict
 log = logging.getLogger(__name__)
 
 _DONE_MS, _FOUND = "verified_ms", "verified_found"
-_THREADS = 1
-"""It has time."""
+_THREADS = 1  # verification is not urgent
 
 
 class Check:
-    """Loop thread only; the look itself runs in a thread and writes nothing to the bucket."""
+    """Runs on the event loop. The verification runs in a thread and never writes to the bucket."""
 
-    def __init__(self, state: TierState, disk: Disk, suspect: Callable[[PartitionId, int, int], int]) -> None:
-        """*suspect* is told of ranges that were found damaged."""
-        self._state = state
+    def __init__(self, context: TierState, disk: Disk, suspect: Callable[[PartitionId, int, int], int]) -> None:
+        self._context = context
         self._disk = disk
         self._suspect = suspect
-        self._file = state.options.state_dir / VERIFY_BY_CLOCK
+        self._file = context.options.state_dir / VERIFY_BY_CLOCK
 
     async def tick(self) -> None:
-        """Look for as long as the window is open, when a look is due; whether we own the bucket does not matter."""
-        asked, state = self._state.options.remote.verify, self._state
-        if asked.window is None or not self._is_due(asked):
+        """If a run is due, verify until the window closes. This does not require ownership of the bucket."""
+        settings, context = self._context.options.remote.verify, self._context
+        if settings.window is None or not self._is_due(settings):
             return
-        window = window_of(asked.window)
-        if not window.left_ms(state.clock.now_ms()):
+        window = window_of(settings.window)
+        if not window.left_ms(context.clock.now_ms()):
             return
         try:
-            report = await state.blocking(lambda: self._look(asked, window))
+            report = await context.blocking(lambda: self._verify(settings, window))
         except CorruptFile as error:
-            log.warning("how far the last look at the bucket came cannot be read, the next one begins anew: %s", error)
-            await state.blocking(lambda: self._disk.replace(self._file, self._file.with_suffix(".corrupt")))
+            log.warning("cannot read the verification checkpoint; the next run starts over: %s", error)
+            await context.blocking(lambda: self._disk.replace(self._file, self._file.with_suffix(".corrupt")))
             return
-        except (TierdError, OSError) as error:  # the bucket is away, or the disk is full: what was found is kept
-            log.warning("the look at the bucket waits: %s", error)
+        except (TierdError, OSError) as error:  # bucket unreachable or disk full; the checkpoint is kept
+            log.warning("scheduled verification failed and will be retried: %s", error)
             return
-        self._tell(report)
+        self._report(report)
 
-    def _is_due(self, asked: Checking) -> bool:
-        done_ms = self._state.catalog.get(_DONE_MS)
-        return done_ms is None or not 0 <= self._state.clock.now_ms() - int(done_ms) < asked.every_ms
+    def _is_due(self, settings: Checking) -> bool:
+        done_ms = self._context.catalog.get(_DONE_MS)
+        return done_ms is None or not 0 <= self._context.clock.now_ms() - int(done_ms) < settings.every_ms
 
-    def _look(self, asked: Checking, window: DayWindow) -> Report:
-        """In a thread."""
-        state = self._state
-        fresh = Standing(url=state.bucket.url, deep=asked.deep, percent=asked.sample_percent)
-        begun = standing.begin(standing.load(self._file), fresh, anew=False)
+    def _verify(self, settings: Checking, window: DayWindow) -> Report:
+        context = self._context
+        fresh = Standing(url=context.bucket.url, deep=settings.deep, percent=settings.sample_percent)
+        checkpoint = standing.begin(standing.load(self._file), fresh, anew=False)
 
         def is_open() -> bool:
-            return not state.stopping and window.left_ms(state.clock.now_ms()) > 0
+            return not context.stopping and window.left_ms(context.clock.now_ms()) > 0
 
-        def keep(now: Standing) -> None:
-            standing.keep(self._disk, self._file, now)
+        def save(current: Standing) -> None:
+            standing.keep(self._disk, self._file, current)
 
-        budget = Budget(asked.requests, asked.bytes, is_open)
+        budget = Budget(settings.requests, settings.bytes, is_open)
         return Verify(
-            state.bucket,
-            state.clock,
-            begun,
+            context.bucket,
+            context.clock,
+            checkpoint,
             budget=budget,
             threads=_THREADS,
-            keep=keep,
-            report=_nobody_looks,
-            local=read_local_state(state.catalog, is_owner=state.node is None),
+            keep=save,
+            report=lambda progress: None,
+            local=read_local_state(context.catalog, is_owner=context.node is None),
         ).run()
 
-    def _tell(self, report: Report) -> None:
-        bad = [
-            (PartitionId(one.topic_id, one.partition), found)
-            for one in report.standing.reports
-            for found in one.ranges
+    def _report(self, report: Report) -> None:
+        corrupt = [
+            (PartitionId(partition.topic_id, partition.partition), found)
+            for partition in report.standing.reports
+            for found in partition.ranges
             if found.verdict is Verdict.FAILURE
         ]
-        for part, found in bad:
+        for part, found in corrupt:
             log.error(
-                "offsets %d to %d are damaged in the bucket: %s",
+                "offsets %d to %d are corrupt in the bucket: %s",
                 found.start,
                 found.stop - 1,
                 "; ".join(found.reasons),
-                extra={"partition": self._state.views.name_of(part)},
+                extra={"partition": self._context.views.name_of(part)},
             )
             self._suspect(part, found.start, found.stop)
         for problem in report.problems:
-            log.error("the bucket has a document that cannot be read: %s", problem)
+            log.error("unreadable metadata object in the bucket: %s", problem)
         for warning in report.warnings:
             log.warning("verification: %s", warning)
         if not report.complete:
             return
-        state, now = self._state, report.standing
-        failures = len(bad) + len(report.problems)
-        state.catalog.put(_DONE_MS, str(state.clock.now_ms()))
-        state.catalog.put(_FOUND, str(failures))
-        spent = {"requests": now.requests, "bytes": now.bytes}
-        facts = {"verdict": report.verdict, "partitions": len(now.reports), **spent}
-        log.info("all of the bucket was looked at", extra=facts)
+        context, checkpoint = self._context, report.standing
+        failures = len(corrupt) + len(report.problems)
+        context.catalog.put(_DONE_MS, str(context.clock.now_ms()))
+        context.catalog.put(_FOUND, str(failures))
+        spent = {"requests": checkpoint.requests, "bytes": checkpoint.bytes}
+        fields = {"verdict": report.verdict, "partitions": len(checkpoint.reports), **spent}
+        log.info("scheduled verification completed", extra=fields)
 
     def note(self) -> str | None:
-        """What status says of the last complete look; None when it found nothing wrong, or there was none."""
-        found = self._state.catalog.get(_FOUND)
+        """Return a line for `tierd status` if the last complete run found problems."""
+        found = self._context.catalog.get(_FOUND)
         if found in (None, "0"):
             return None
-        return f"the last look by the clock found {found} ranges or documents damaged: `tierd verify` names them"
-
-
-def _nobody_looks(progress: Progress) -> None:
-    """By the clock nobody does."""
+        return (
+            f"scheduled verification found {found} corrupt ranges or metadata objects; run `tierd verify` for details"
+        )

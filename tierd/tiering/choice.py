@@ -1,6 +1,8 @@
-"""Which segments count when a bucket holds several for one range: pure, and the same for every reader.
+"""Decides which segments are authoritative when the bucket has several for the same offsets.
 
-Order (remote/LAYOUT.md, "One writer"): lineage, higher epoch, whole, named by the head, smaller id.
+Every reader of the bucket applies the same rules (remote/LAYOUT.md, "One writer"). Segments that a later run has
+superseded are excluded. Among the rest, the higher epoch wins, then an intact segment, then one that the head lists,
+and then the smaller id.
 """
 
 from bisect import bisect_left, insort
@@ -22,24 +24,27 @@ class RunStart:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Lineage:
-    """What decides about a partition's segments beside themselves."""
+    """What the claims, the head and the listing contribute to the decision for one partition."""
 
     runs: Sequence[RunStart] = ()
     head_epoch: int | None = None
     named: frozenset[Uuid] = field(default_factory=frozenset)
-    """Segments that the head names."""
     faulty: frozenset[Uuid] = field(default_factory=frozenset)
-    """Segments that are not whole in the bucket any more; each has a copy that is, or none."""
+    """Segments with a missing or corrupt object."""
     named_first: bool = False
-    """Several write at a time, and each lets go of its own files once the head names their offsets."""
+    """Ignore epochs. In watch mode several brokers write, and each drops its pins once the head lists those offsets."""
 
     @classmethod
     def of(cls, head: Head | None, runs: Sequence[RunStart], faulty: Iterable[Uuid]) -> "Lineage":
         if head is None:
             return cls(runs=runs, faulty=frozenset(faulty))
-        named = frozenset(entry.segment_id for entry in head.entries)
+        listed_ids = frozenset(entry.segment_id for entry in head.entries)
         return cls(
-            runs=runs, head_epoch=head.epoch, named=named, faulty=frozenset(faulty), named_first=head.node is not None
+            runs=runs,
+            head_epoch=head.epoch,
+            named=listed_ids,
+            faulty=frozenset(faulty),
+            named_first=head.node is not None,
         )
 
 
@@ -51,20 +56,19 @@ class Choice:
 
 
 def choose(segments: Iterable[CatalogSegment], lineage: Lineage) -> Choice:
-    """Sort a partition's committed segments into those that count and those that lost."""
-    counting: list[CatalogSegment] = []  # ascending, without overlap
-    lost: list[CatalogSegment] = []
-    for segment in sorted(segments, key=lambda one: _rank(one, lineage)):
-        if _in_lineage(segment, lineage) and _fits_between(counting, segment):
-            insort(counting, segment, key=_base)
+    winners: list[CatalogSegment] = []  # ascending, without overlap
+    superseded: list[CatalogSegment] = []
+    for segment in sorted(segments, key=lambda candidate: _rank(candidate, lineage)):
+        if _is_in_current_history(segment, lineage) and _fits_between(winners, segment):
+            insort(winners, segment, key=_base)
         else:
-            lost.append(segment)
-    return Choice(tuple(counting), tuple(sorted(lost, key=_base)))
+            superseded.append(segment)
+    return Choice(tuple(winners), tuple(sorted(superseded, key=_base)))
 
 
-def _fits_between(counting: list[CatalogSegment], segment: CatalogSegment) -> bool:
-    at = bisect_left(counting, segment.remote.base, key=_base)
-    return not any(_overlap(segment, neighbour) for neighbour in counting[max(0, at - 1) : at + 1])
+def _fits_between(winners: list[CatalogSegment], segment: CatalogSegment) -> bool:
+    index = bisect_left(winners, segment.remote.base, key=_base)
+    return not any(_overlap(segment, neighbour) for neighbour in winners[max(0, index - 1) : index + 1])
 
 
 def _rank(segment: CatalogSegment, lineage: Lineage) -> tuple[int, bool, bool, Uuid]:
@@ -85,12 +89,13 @@ def _base(segment: CatalogSegment) -> int:
     return segment.remote.base
 
 
-def _overlap(one: CatalogSegment, other: CatalogSegment) -> bool:
-    return one.remote.base < other.remote.next_base and other.remote.base < one.remote.next_base
+def _overlap(first: CatalogSegment, second: CatalogSegment) -> bool:
+    return first.remote.base < second.remote.next_base and second.remote.base < first.remote.next_base
 
 
-def _in_lineage(segment: CatalogSegment, lineage: Lineage) -> bool:
-    """Not superseded by a later run, and known to the head if an older owner than the head's copied it."""
+def _is_in_current_history(segment: CatalogSegment, lineage: Lineage) -> bool:
+    """Return False if a later run reused the segment's offsets, or if an earlier owner wrote it and the head omits
+    it."""
     remote = segment.remote
     for run in lineage.runs:
         if remote.epochs and _last_epoch(segment) < run.epoch and remote.next_base > run.first_append:

@@ -1,7 +1,7 @@
-"""Drives the start of a run from the loop.
+"""Claims the bucket at startup, which fences every earlier writer.
 
-The claim is held at once, pending while the bucket is unreachable or returns errors, and lost only when the bucket
-turns out to belong to another owner or another archive.
+The claim is normally held at once. It is pending, and retried in the background, while the bucket is unreachable or
+returns errors. It is lost only if the bucket turns out to belong to another owner or another archive.
 """
 
 import asyncio
@@ -27,13 +27,13 @@ from tierd.remote.view import Claim, ClaimState
 from tierd.tiering.catalog import HELD_EPOCH
 from tierd.tiering.opening import ArchiveMissing, Survey, Surveyed
 from tierd.tiering.options import OpenRequest
-from tierd.tiering.ownership import pending_detail
 from tierd.tiering.runs import (
     Run,
     claim_of,
     new_run,
     note_run,
     noted_run,
+    pending_detail,
     remember_unclaimed,
     unvouched,
     vouched,
@@ -44,24 +44,22 @@ log = logging.getLogger(__name__)
 
 Result = TypeVar("Result")
 
-_LOOK_S = 0.1
-_RACES = 5
+_POLL_S = 0.1
+_MAX_EPOCH_CONFLICTS = 5
 _TRANSIENT = (RemoteUnavailable, NotFound, PreconditionFailed)
 _NO_EVIDENCE_OF_OWNER = (*BUCKET_ERRORS, EpochTaken, ArchiveMissing, ConditionalWritesRejected)
-"""Errors after which a pending claim stays pending. After EpochTaken, the next survey shows the other owner."""
+"""Errors after which a pending claim stays pending. After EpochTaken, the next attempt finds the other owner."""
 
 
 @dataclass(frozen=True, slots=True)
 class Taken:
-    """How a start ended: the claim now, the run behind it, and segments to delete once we own the bucket."""
-
     claim: Claim
     run: Run
     surveyed: Surveyed | None
 
 
 class Claiming:
-    """One start. `begin` gives the claim to answer with; *on_settled* gets the later one if that was pending."""
+    """`acquire` returns the initial result. If that is pending, *on_settled* receives the final one later."""
 
     def __init__(
         self,
@@ -80,141 +78,142 @@ class Claiming:
         self._error: TierdError | None = None
         self._permanent_since_ms: int | None = None
         self._blocked = False
-        """Waiting longer before starting with a pending claim is pointless."""
-        self._survey = survey
+        """Whether to start with a pending claim now, because waiting longer is pointless."""
+        self._reconciler = survey
         self._request = request
         self._silence_ms = silence_ms
         self._retry_ms = retry_ms
         self._blocking = blocking
         self._on_settled = on_settled
-        self._later: asyncio.Task[None] | None = None
-        self._asking: set[asyncio.Task[Any]] = set()
+        self._background: asyncio.Task[None] | None = None
+        self._tasks: set[asyncio.Task[Any]] = set()
 
     async def begin(self) -> Taken:
-        """Raises StartRefused. Returns after *silence_ms* without an answer of the bucket at the latest.
+        """Claim the bucket, or return a pending claim if it has not responded for *silence_ms*. Raises StartRefused.
 
-        A take-over raises RemoteUnavailable then, for nobody takes over from whom he cannot see; so does a start that
-        has all from the bucket.
+        A takeover or recovery cannot proceed without reading the bucket, so it raises RemoteUnavailable instead.
         """
-        catalog = self._survey.catalog
+        catalog = self._reconciler.catalog
         if self._request.claimed is not None:
-            return await self._again(self._request.claimed)
+            return await self._resume(self._request.claimed)
         remember_unclaimed(catalog, self._request.identity.incarnation)
-        for _ in range(_RACES):
-            surveying = self._begin_survey()
-            if not await self._answered(surveying):
+        for _ in range(_MAX_EPOCH_CONFLICTS):
+            reconciling = self._start_reconciling()
+            if not await self._wait_for(reconciling):
                 if self._request.recover or self._request.lost_host:
-                    await self._give_up(surveying)
+                    await self._fail_takeover(reconciling)
                 run = new_run(catalog, self._request, (), waiting=unvouched(catalog, self._request))
-                return self._go_on_later(run, self._begun(self._settle(run, surveying)))
-            surveyed = surveying.result()
-            run = new_run(catalog, self._request, surveyed.claims, outside=surveyed.outside)
-            putting = self._begun(self._put(run, surveyed))
-            if not await self._answered(putting):
-                putting.cancel()
-                return self._go_on_later(run, self._begun(self._settle(run, surveying)))
+                return self._return_pending(run, self._spawn(self._retry_until_decided(run, reconciling)))
+            reconciliation = reconciling.result()
+            run = new_run(catalog, self._request, reconciliation.claims, outside=reconciliation.outside)
+            put_task = self._spawn(self._put(run, reconciliation))
+            if not await self._wait_for(put_task):
+                put_task.cancel()
+                return self._return_pending(run, self._spawn(self._retry_until_decided(run, reconciling)))
             try:
-                putting.result()
-            except EpochTaken as taken:
-                log.warning("epoch is taken: looking again", extra={"detail": str(taken)})
+                put_task.result()
+            except EpochTaken as conflict:
+                log.warning("another tierd claimed the same epoch; retrying", extra={"detail": str(conflict)})
                 continue
-            return self._held(run, surveyed)
-        raise StartRefused(f"{self._survey.bucket.url}: other daemons claim it faster than this one can")
+            return self._record_held(run, reconciliation)
+        raise StartRefused(
+            f"cannot claim {self._reconciler.bucket.url}: other tierd instances keep claiming it; stop them"
+        )
 
-    async def _again(self, claimed: Claim) -> Taken:
-        """The tierer was started again in the same run: same epoch, same first appends."""
-        run = noted_run(self._survey.catalog, self._request.identity.incarnation)
+    async def _resume(self, claimed: Claim) -> Taken:
+        """Resume after the tierer process was restarted within one run, with the same epoch and first appends."""
+        run = noted_run(self._reconciler.catalog, self._request.identity.incarnation)
         if run is None:
             held = claimed.state is ClaimState.HELD
-            run = replace(new_run(self._survey.catalog, self._request, ()), epoch=claimed.epoch, held=held)
-            note_run(self._survey.catalog, run)
+            run = replace(new_run(self._reconciler.catalog, self._request, ()), epoch=claimed.epoch, held=held)
+            note_run(self._reconciler.catalog, run)
         if claimed.state is ClaimState.LOST:
             return Taken(claimed, run, None)
-        settling = self._begun(self._settle(run, self._begin_survey()))
-        return settling.result() if await self._answered(settling) else self._go_on_later(run, settling)
+        deciding = self._spawn(self._retry_until_decided(run, self._start_reconciling()))
+        return deciding.result() if await self._wait_for(deciding) else self._return_pending(run, deciding)
 
-    def _begin_survey(self) -> "asyncio.Task[Surveyed]":
-        return self._begun(self._until_answered(lambda: self._survey.run(self._request), _TRANSIENT))
+    def _start_reconciling(self) -> "asyncio.Task[Surveyed]":
+        return self._spawn(self._retry(lambda: self._reconciler.run(self._request), _TRANSIENT))
 
-    async def _give_up(self, surveying: "asyncio.Future[Surveyed]") -> None:
-        surveying.cancel()
-        await asyncio.gather(surveying, return_exceptions=True)
+    async def _fail_takeover(self, reconciling: "asyncio.Future[Surveyed]") -> None:
+        reconciling.cancel()
+        await asyncio.gather(reconciling, return_exceptions=True)
         cause = "" if self._error is None else f": {printable(str(self._error))}"
-        raise RemoteUnavailable(f"{self._survey.bucket.url} does not answer: it cannot be taken over now{cause}")
+        raise RemoteUnavailable(f"cannot take over {self._reconciler.bucket.url}: the bucket is unreachable{cause}")
 
-    def _held(self, run: Run, surveyed: Surveyed) -> Taken:
+    def _record_held(self, run: Run, reconciliation: Surveyed) -> Taken:
         held = replace(run, held=True)
-        note_run(self._survey.catalog, held)
-        self._survey.catalog.touch_heads()
-        return Taken(Claim(state=ClaimState.HELD, epoch=run.epoch), held, surveyed)
+        note_run(self._reconciler.catalog, held)
+        self._reconciler.catalog.touch_heads()
+        return Taken(Claim(state=ClaimState.HELD, epoch=run.epoch), held, reconciliation)
 
-    def _go_on_later(self, run: Run, settling: "asyncio.Future[Taken]") -> Taken:
-        self._later = asyncio.ensure_future(self._finish(run, settling))
-        self._later.add_done_callback(_not_in_silence)
-        url = self._survey.bucket.url
-        detail = f"{url} has not answered yet" if self._error is None else pending_detail(url, self._error)
+    def _return_pending(self, run: Run, deciding: "asyncio.Future[Taken]") -> Taken:
+        self._background = asyncio.ensure_future(self._finish(run, deciding))
+        self._background.add_done_callback(_raise_unexpected)
+        url = self._reconciler.bucket.url
+        detail = f"{url} has not responded yet" if self._error is None else pending_detail(url, self._error)
         return Taken(Claim(state=ClaimState.PENDING, epoch=run.epoch, detail=detail), run, None)
 
-    async def _finish(self, run: Run, settling: "asyncio.Future[Taken]") -> None:
+    async def _finish(self, run: Run, deciding: "asyncio.Future[Taken]") -> None:
         """Report the decided claim. Starts over if the disk is too full to record it."""
         while True:
             try:
-                self._on_settled(await settling)
+                self._on_settled(await deciding)
             except DiskFull as error:
-                self._failed(error)
+                self._record_failure(error)
             else:
                 return
             await asyncio.sleep(self._retry_ms / 1000)
-            settling = self._begun(self._settle(run, self._begin_survey()))
+            deciding = self._spawn(self._retry_until_decided(run, self._start_reconciling()))
 
-    async def _settle(self, run: Run, surveying: "asyncio.Future[Surveyed]") -> Taken:
+    async def _retry_until_decided(self, run: Run, reconciling: "asyncio.Future[Surveyed]") -> Taken:
         """Retry until the claim is held, with this run's epoch and first appends, or lost."""
         backoff = self._backoff()
         while True:
             try:
-                return await self._decide(run, await surveying)
+                return await self._decide(run, await reconciling)
             except _NO_EVIDENCE_OF_OWNER as error:
-                self._failed(error)
+                self._record_failure(error)
             except StartRefused as refused:
                 return _lost(run, str(refused))
             await asyncio.sleep(next(backoff))
-            surveying = self._begin_survey()
+            reconciling = self._start_reconciling()
 
-    async def _decide(self, run: Run, surveyed: Surveyed) -> Taken:
+    async def _decide(self, run: Run, reconciliation: Surveyed) -> Taken:
         if run.waiting:
-            run = vouched(run, self._survey.catalog, self._request)
-        lost = why_lost(run, surveyed, self._survey.catalog, self._request)
+            run = vouched(run, self._reconciler.catalog, self._request)
+        lost = why_lost(run, reconciliation, self._reconciler.catalog, self._request)
         if lost is not None:
             return _lost(run, lost)
-        await self._put(run, surveyed)
-        return self._held(run, surveyed)
+        await self._put(run, reconciliation)
+        return self._record_held(run, reconciliation)
 
-    async def _put(self, run: Run, surveyed: Surveyed) -> None:
-        """Write the claim unless it exists. Raises EpochTaken if any other claim has appeared since the survey."""
-        bucket, newest = self._survey.bucket, surveyed.newest
+    async def _put(self, run: Run, reconciliation: Surveyed) -> None:
+        """Write the claim unless it exists. Raise EpochTaken if another claim has appeared since the reconciliation."""
+        bucket, newest = self._reconciler.bucket, reconciliation.newest
         if newest is not None and (newest.epoch, newest.incarnation) == (run.epoch, run.incarnation):
             return
-        claim = claim_of(run, self._request, self._survey.clock.now_ms())
+        claim = claim_of(run, self._request, self._reconciler.clock.now_ms())
 
         def put() -> None:
-            if self._error is not None:  # the survey may be old by now
+            if self._error is not None:  # the reconciliation may be outdated by now
                 later = owner.claimed_epochs(bucket.store, bucket.keys, after=None if newest is None else newest.epoch)
                 if others := [epoch for epoch in later if epoch != run.epoch]:
                     raise EpochTaken(others[-1], "claimed while this run was waiting")
             owner.put_claim(bucket.store, bucket.keys, claim)
 
-        await self._until_answered(put, (*_TRANSIENT, RequestRefused), self._previous_epoch(surveyed))
-        self._survey.pulse.beat()
+        await self._retry(put, (*_TRANSIENT, RequestRefused), self._previous_epoch(reconciliation))
+        self._reconciler.pulse.beat()
 
-    def _previous_epoch(self, surveyed: Surveyed) -> int | None:
+    def _previous_epoch(self, reconciliation: Surveyed) -> int | None:
         """The epoch of the newest claim, if it is this catalog's and the local state is as recent as the bucket's."""
-        newest = surveyed.newest
-        if newest is None or surveyed.newer or surveyed.outside:
+        newest = reconciliation.newest
+        if newest is None or reconciliation.newer or reconciliation.outside:
             return None
         ours = not owner.is_foreign(newest, self._request.identity.holder)
-        return newest.epoch if ours and self._survey.catalog.get(HELD_EPOCH) == str(newest.epoch) else None
+        return newest.epoch if ours and self._reconciler.catalog.get(HELD_EPOCH) == str(newest.epoch) else None
 
-    async def _until_answered(
+    async def _retry(
         self, work: Callable[[], Result], retried: tuple[type[TierdError], ...], previous_epoch: int | None = None
     ) -> Result:
         """Run *work* in a thread until it raises none of the *retried* errors."""
@@ -223,16 +222,16 @@ class Claiming:
             try:
                 return await self._blocking(work)  # type: ignore[return-value]
             except retried as error:
-                self._failed(error, previous_epoch)
+                self._record_failure(error, previous_epoch)
             await asyncio.sleep(next(backoff))
 
     def _backoff(self) -> Iterator[float]:
         for delay_s in Backoff(self._retry_ms, 30 * self._retry_ms).delays_s():
             yield delay_s * random.uniform(0.5, 1)  # noqa: S311 (jitter)
 
-    def _failed(self, error: TierdError, previous_epoch: int | None = None) -> None:
+    def _record_failure(self, error: TierdError, previous_epoch: int | None = None) -> None:
         log.warning("cannot claim the bucket yet", extra={"detail": str(error)})
-        self._error, now_ms, full = error, self._survey.clock.monotonic_ms(), isinstance(error, BucketFull)
+        self._error, now_ms, full = error, self._reconciler.clock.monotonic_ms(), isinstance(error, BucketFull)
         if not is_permanent(error):
             self._permanent_since_ms = None
         elif self._permanent_since_ms is None:
@@ -241,22 +240,22 @@ class Claiming:
         self._blocked = full or now_ms - since_ms > self._silence_ms
         self._on_error(error, previous_epoch if full else None)
 
-    async def _answered(self, work: "asyncio.Future[Result]") -> bool:
+    async def _wait_for(self, work: "asyncio.Future[Result]") -> bool:
         """True when *work* is done; False when the bucket has been unresponsive or failing for too long."""
         while not work.done():
-            await asyncio.wait({work}, timeout=_LOOK_S)
-            if not work.done() and (self._blocked or self._survey.pulse.silent_ms > self._silence_ms):
+            await asyncio.wait({work}, timeout=_POLL_S)
+            if not work.done() and (self._blocked or self._reconciler.pulse.silent_ms > self._silence_ms):
                 return False
         return True
 
-    def _begun(self, asking: Coroutine[Any, Any, Result]) -> "asyncio.Task[Result]":
-        task = asyncio.create_task(asking)
-        self._asking.add(task)
-        task.add_done_callback(self._asking.discard)
+    def _spawn(self, work: Coroutine[Any, Any, Result]) -> "asyncio.Task[Result]":
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
         return task
 
     async def close(self) -> None:
-        tasks = [*self._asking] if self._later is None else [self._later, *self._asking]
+        tasks = [*self._tasks] if self._background is None else [self._background, *self._tasks]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -266,7 +265,7 @@ def _lost(run: Run, detail: str) -> Taken:
     return Taken(Claim(state=ClaimState.LOST, epoch=run.epoch, detail=detail), run, None)
 
 
-def _not_in_silence(task: "asyncio.Task[None]") -> None:
-    """What nobody expects goes to the loop's handler: a claim must not stay pending because of it."""
+def _raise_unexpected(task: "asyncio.Task[None]") -> None:
+    """Pass an unexpected exception to the loop's handler, so that the claim does not stay pending unnoticed."""
     if not task.cancelled():
         task.result()

@@ -1,4 +1,4 @@
-"""Whether the time can be trusted enough to delete by it (remote/LAYOUT.md, "Deleting")."""
+"""Suspends time-based deletion while the local clock cannot be trusted (remote/LAYOUT.md, "Deleting")."""
 
 from tierd.base.clock import Clock
 
@@ -14,7 +14,7 @@ class ClockGuard:
         self._offset_ms = clock.now_ms() - clock.monotonic_ms()
 
     def trouble(self, server_ms: int | None) -> str | None:
-        """Why evictions and deletes must wait, in words, or None. *server_ms*: the bucket's clock now."""
+        """Return why evictions and deletes must wait, or None. *server_ms* is the bucket's current time."""
         now_ms = self._clock.now_ms()
         stepped_ms = now_ms - self._clock.monotonic_ms() - self._offset_ms
         if not self._server_has_clock and abs(stepped_ms) > self._limit_ms:

@@ -1,8 +1,10 @@
-"""Copies one closed segment into the bucket (remote/LAYOUT.md, "Writing a segment"). Blocking; runs in a thread.
+"""Uploads one closed segment and commits it (remote/LAYOUT.md, "Writing a segment"). Blocking; runs in a thread.
 
-Order: catalog COPY_STARTED -> `.log` and `.indexes` -> answers compared -> no later claim -> `.rsm-manifest` (the
-commit point) -> catalog COPY_FINISHED. Each try has a new segment id. A batch that fails its check stops the copy
-before the commit.
+1. Record COPY_STARTED in the catalog, under a new segment id for each attempt.
+2. Upload `.log` and `.indexes`, validating every batch and the sizes and checksums in the responses.
+3. Check that this tierer has not been fenced.
+4. Write the `.rsm-manifest` object. This is the commit point.
+5. Record COPY_FINISHED.
 """
 
 import os
@@ -43,12 +45,12 @@ from tierd.tiering.walk import SegmentWalker
 
 
 class Abandoned(TierdError):
-    """The copy was given up on purpose: the tierer stops, or the claim is lost."""
+    """The tierer is shutting down, was paused or has lost its claim."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ownership:
-    """Who copies: goes into the objects' user metadata as a hint."""
+    """Identifies the uploading run in the objects' user metadata. It is only a hint."""
 
     epoch: int
     incarnation: Uuid | None
@@ -56,37 +58,34 @@ class Ownership:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CopierParts:
-    """What every copy needs; built once per process."""
-
     store: ObjectStore
     keys: Keys
     catalog: Catalog
     clock: Clock
     uploads: Executor
-    """Sends parts; its threads bound the uploads of all copies together."""
+    """Sends the parts. Its size limits the concurrent requests of all uploads together."""
     buffers: PartBuffers
     node_id: int
     settle_ms: int
-    """Longest time after which a request in flight can still take effect."""
+    """The longest time after which a request in flight can still take effect."""
     abandon_ms: int
-    """A try that lasts longer is given up: half of the age guard (remote/LAYOUT.md, "Writing a segment")."""
+    """Time limit of an attempt. It is half of the age guard, so that a sweep never deletes an upload in progress."""
     compress: bool = False
-    """Compress segments that are worth it."""
     chunk_bytes: int = MIB
-    """Of what is compressed or encrypted."""
+    """The unit of compression and encryption."""
     ring: KeyRing = NO_KEYS
-    """With an active key every segment is encrypted."""
+    """If it has an active key, every segment is encrypted."""
 
 
 class Copier:
-    """One try at one segment; call `run` once.
+    """One attempt to upload one segment. Call `run` once.
 
-    *stopping* is asked between parts; *require_owned* right before the commit, and raises when it must not be.
+    *stopping* is polled between parts. *require_owned* is called just before the commit and raises to prevent it.
     """
 
     def __init__(
         self,
-        parts: CopierParts,
+        resources: CopierParts,
         owner: Ownership,
         view: PartitionView,
         segment: SegmentView,
@@ -95,48 +94,48 @@ class Copier:
         require_owned: Callable[[], None] = lambda: None,
         on_bytes: Callable[[int], None] = lambda _: None,
     ) -> None:
-        self._parts = parts
+        self._resources = resources
         self._owner = owner
         self._view = view
         self._segment = segment
         self._stopping = stopping
         self._require_owned = require_owned
         self._on_bytes = on_bytes
-        self._begun_ms = parts.clock.monotonic_ms()
+        self._started_ms = resources.clock.monotonic_ms()
         self._indexes_sent = False
-        self._nothing_there = False
+        self._stored_nothing = False
         self._path = view.directory / names.log_file(segment.base)
         self._name = SegmentName(
             view.name.topic, view.id.topic_id, view.id.partition, segment.base, Uuid(os.urandom(16))
         )
-        self._stem = parts.keys.stem(self._name)
+        self._stem = resources.keys.stem(self._name)
 
     def run(self) -> CatalogSegment:
-        """Give the committed row.
+        """Return the committed row.
 
-        Raises CorruptFile (the local segment is rotten), RemoteUnavailable (try again later), Abandoned, OSError, and
-        what *require_owned* raises.
-        Afterwards the catalog names whatever lies in the bucket: COPY_STARTED when the commit's outcome is unknown,
-        DELETE_STARTED when nothing was committed, no row when the bucket refused all of it.
+        Raises CorruptFile for a corrupt local segment, RemoteUnavailable (retriable), UploadCancelled, OSError, and
+        whatever *require_owned* raises. The catalog then still accounts for every uploaded object: the row is
+        COPY_STARTED if the outcome of the commit is unknown, DELETE_STARTED if nothing was committed, and absent if
+        nothing was stored.
         """
-        row = self._first_row()
+        row = self._initial_row()
         if self._segment.size_bytes == 0:
             done = replace(row, state=CopyState.COPY_FINISHED)
-            self._parts.catalog.finished(done)
+            self._resources.catalog.finished(done)
             return done
-        self._parts.catalog.started(row)
+        self._resources.catalog.started(row)
         try:
             ready, manifest = self._upload(row)
             self._require_owned()
         except (TierdError, OSError):
-            if self._nothing_there:
-                self._parts.catalog.never_sent(row)
+            if self._stored_nothing:
+                self._resources.catalog.never_sent(row)
             else:
-                self._give_up(row)
+                self._schedule_cleanup(row)
             raise
         return self._commit(ready, manifest)
 
-    def _first_row(self) -> CatalogSegment:
+    def _initial_row(self) -> CatalogSegment:
         segment = self._segment
         empty = segment.size_bytes == 0
         remote = RemoteSegment(
@@ -160,155 +159,156 @@ class Copier:
         )
         return CatalogSegment(remote=remote, state=CopyState.COPY_STARTED, owner_epoch=self._owner.epoch)
 
-    def _give_up(self, row: CatalogSegment) -> None:
-        """No manifest was sent: the objects may go once no request for them can still land."""
-        due_ms = self._now_ms() + self._parts.settle_ms
-        self._parts.catalog.deleting(row, due_ms=due_ms)
+    def _schedule_cleanup(self, row: CatalogSegment) -> None:
+        """Schedule the uncommitted objects for deletion, at a time when no request for them can still take effect."""
+        due_ms = self._now_ms() + self._resources.settle_ms
+        self._resources.catalog.deleting(row, due_ms=due_ms)
 
     def _now_ms(self) -> int:
-        server_ms = self._parts.store.now_ms()
-        return self._parts.clock.now_ms() if server_ms is None else server_ms
+        server_ms = self._resources.store.now_ms()
+        return self._resources.clock.now_ms() if server_ms is None else server_ms
 
-    def _check_going(self) -> None:
+    def _check_cancelled(self) -> None:
         if self._stopping():
-            raise Abandoned(f"copy of {self._path} given up")
-        if self._parts.clock.monotonic_ms() - self._begun_ms > self._parts.abandon_ms:
-            raise RemoteUnavailable(f"copy of {self._path} took more than {self._parts.abandon_ms} ms; begun anew")
+            raise Abandoned(f"upload of {self._path} was cancelled")
+        if self._resources.clock.monotonic_ms() - self._started_ms > self._resources.abandon_ms:
+            raise RemoteUnavailable(f"upload of {self._path} timed out after {self._resources.abandon_ms} ms")
 
     # --- the objects -------------------------------------------------------------------------------------------------
     def _upload(self, row: CatalogSegment) -> tuple[CatalogSegment, bytes]:
-        """`.log` and `.indexes`, checked; the row with all facts and the manifest that would commit it.
-
-        `.indexes` is made and sent while the last parts of `.log` are on their way.
-        """
-        walker = SegmentWalker(self._segment.base, self._segment.next_base, str(self._path))
-        sending = self._log_upload()
+        """Upload `.indexes` while the last parts of `.log` are in flight. Return the completed row and its manifest."""
+        validator = SegmentWalker(self._segment.base, self._segment.next_base, str(self._path))
+        upload = self._create_log_upload()
         try:
-            storing = self._storing()
-            with _opened(self._path, self._segment.size_bytes) as fd:
-                chunks = send_log(fd, LogReading(self._path, row.remote.size_bytes, walker), sending, storing)
-                largest_offset = _first_largest(walker, fd, str(self._path))
-            row = _as_stored(row, sending, storing)
-            ready = self._send_indexes(row, walker, storing, largest_offset)
-            log = sending.finish()
+            encoding = self._choose_encoding()
+            with _open_log(self._path, self._segment.size_bytes) as fd:
+                chunks = send_log(fd, LogReading(self._path, row.remote.size_bytes, validator), upload, encoding)
+                largest_offset = _largest_timestamp_offset(validator, fd, str(self._path))
+            row = _as_stored(row, upload, encoding)
+            ready = self._send_indexes(row, validator, encoding, largest_offset)
+            log_info = upload.finish()
         except (TierdError, OSError) as error:
-            sending.abort()
-            self._nothing_there = refused_at_once(error) and not self._indexes_sent and sending.nothing_there
+            upload.abort()
+            self._stored_nothing = refused_at_once(error) and not self._indexes_sent and upload.nothing_there
             raise
         ready = replace(
-            ready, remote=replace(ready.remote, log_etag=log.etag or self._fetch_etag(ready.remote.log_key))
+            ready, remote=replace(ready.remote, log_etag=log_info.etag or self._fetch_etag(ready.remote.log_key))
         )
-        self._check_going()
+        self._check_cancelled()
         manifest = encode_manifest(
             manifest_of(
                 ready.remote,
                 chunks,
-                node_id=self._parts.node_id,
-                written_ms=self._parts.clock.now_ms(),
-                compressed=storing.transform.compressed,
-                encryption=storing.encryption,
+                node_id=self._resources.node_id,
+                written_ms=self._resources.clock.now_ms(),
+                compressed=encoding.transform.compressed,
+                encryption=encoding.encryption,
             )
         )
         return replace(ready, manifest_bytes=len(manifest)), manifest
 
-    def _storing(self) -> Storing:
-        compress = self._parts.compress and is_worth_compressing(self._view.directory, self._segment)
-        secret, encryption = self._parts.ring.new_secret() or (None, None)
-        return Storing(Transform(compress, secret), encryption, self._parts.chunk_bytes)
+    def _choose_encoding(self) -> Storing:
+        compress = self._resources.compress and is_worth_compressing(self._view.directory, self._segment)
+        secret, encryption = self._resources.ring.new_secret() or (None, None)
+        return Storing(Transform(compress, secret), encryption, self._resources.chunk_bytes)
 
-    def _log_upload(self) -> ObjectUpload:
-        parts = self._parts
+    def _create_log_upload(self) -> ObjectUpload:
+        resources = self._resources
         return ObjectUpload(
-            store=parts.store,
-            uploads=parts.uploads,
-            buffers=parts.buffers,
+            store=resources.store,
+            uploads=resources.uploads,
+            buffers=resources.buffers,
             key=self._stem + ".log",
             hints=to_metadata(SegmentExtras(epoch=self._owner.epoch, incarnation=self._owner.incarnation)),
-            check_going=self._check_going,
+            check_going=self._check_cancelled,
             on_bytes=self._on_bytes,
         )
 
     def _send_indexes(
-        self, row: CatalogSegment, walker: SegmentWalker, storing: Storing, largest_offset: int | None
+        self, row: CatalogSegment, validator: SegmentWalker, encoding: Storing, largest_offset: int | None
     ) -> CatalogSegment:
-        beside = sidecars.load(self._view, self._segment, walker)
-        body, layout = join_indexes(beside.files, storing.transform.store_index)
+        indexes = sidecars.load(self._view, self._segment, validator)
+        body, layout = join_indexes(indexes.files, encoding.transform.store_index)
         crc = crc32c(body)
         remote = replace(
             row.remote,
             indexes_bytes=len(body),
             indexes_crc=crc,
             layout=layout,
-            largest_timestamp_ms=_largest_ms(walker),
+            largest_timestamp_ms=_largest_ms(validator),
             largest_timestamp_offset=largest_offset,
-            epochs=beside.epochs,
+            epochs=indexes.epochs,
         )
-        ready = replace(row, remote=remote, records=walker.records)
-        self._check_going()
-        stored = self._parts.store.put(remote.indexes_key, body, crc32c=crc, metadata=metadata_of(ready, self._owner))
+        ready = replace(row, remote=remote, records=validator.records)
+        self._check_cancelled()
+        stored = self._resources.store.put(
+            remote.indexes_key, body, crc32c=crc, metadata=metadata_of(ready, self._owner)
+        )
         self._indexes_sent = True
         compare(stored, len(body), crc)
         return replace(ready, remote=replace(remote, indexes_etag=stored.etag or self._fetch_etag(remote.indexes_key)))
 
     def _fetch_etag(self, key: str) -> str | None:
         """Request the ETag that an upload response omitted, as Ceph RGW does for multipart uploads."""
-        return self._parts.store.head(key).etag or None
+        return self._resources.store.head(key).etag or None
 
     # --- the commit --------------------------------------------------------------------------------------------------
     def _commit(self, row: CatalogSegment, manifest: bytes) -> CatalogSegment:
-        """Whether the manifest is there decides; when that stays unknown the row stays COPY_STARTED."""
-        store, key = self._parts.store, row.remote.manifest_key
+        """Write the manifest. If the outcome is unknown, the row stays COPY_STARTED and is resolved later."""
+        store, key = self._resources.store, row.remote.manifest_key
         crc = crc32c(manifest)
         try:
             store.put(key, manifest, crc32c=crc, metadata=metadata_of(row, self._owner), if_none_match=True)
         except PreconditionFailed:
-            if store.get(key) != manifest:  # the id is random: somebody else's object under it is no accident
-                self._give_up(row)
+            if store.get(key) != manifest:  # not our own retry; with a random id, this is no accident
+                self._schedule_cleanup(row)
                 raise
         done = replace(row, state=CopyState.COPY_FINISHED)
-        self._parts.catalog.finished(done)
+        self._resources.catalog.finished(done)
         return done
 
 
-def _as_stored(row: CatalogSegment, log: ObjectUpload, storing: Storing) -> CatalogSegment:
-    """With what is known of the `.log` object once all of it was handed over."""
-    stored_bytes = None if storing.transform.nothing else log.size_bytes
-    key_id = None if storing.encryption is None else storing.encryption.key_id
+def _as_stored(row: CatalogSegment, log: ObjectUpload, encoding: Storing) -> CatalogSegment:
+    """Return *row* with the size, checksum and key id of the `.log` object."""
+    stored_bytes = None if encoding.transform.nothing else log.size_bytes
+    key_id = None if encoding.encryption is None else encoding.encryption.key_id
     return replace(row, remote=replace(row.remote, log_crc=log.crc, stored_bytes=stored_bytes, key_id=key_id))
 
 
 @contextmanager
-def _opened(path: Path, size_bytes: int) -> Iterator[int]:
+def _open_log(path: Path, size_bytes: int) -> Iterator[int]:
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         actual = os.fstat(fd).st_size
         # Kafka's preallocated files have zeros after the last batch; anything else there means that the file changed.
         if actual < size_bytes or any(os.pread(fd, HEADER_BYTES, size_bytes)):
-            raise CorruptFile(str(path), min(actual, size_bytes), f"{actual} bytes, the log says {size_bytes}")
+            raise CorruptFile(str(path), min(actual, size_bytes), f"file has {actual} bytes, expected {size_bytes}")
         yield fd
     finally:
         os.close(fd)
 
 
-def _largest_ms(walker: SegmentWalker) -> int | None:
-    return None if walker.largest_ms is None or walker.largest_ms < 0 else walker.largest_ms
+def _largest_ms(validator: SegmentWalker) -> int | None:
+    return None if validator.largest_ms is None or validator.largest_ms < 0 else validator.largest_ms
 
 
-def _first_largest(walker: SegmentWalker, fd: int, where: str) -> int | None:
-    """Offset of the first record with the largest timestamp; None when its batch cannot be read record by record."""
-    largest_ms = _largest_ms(walker)
+def _largest_timestamp_offset(validator: SegmentWalker, fd: int, where: str) -> int | None:
+    """Return the offset of the first record with the largest timestamp, or None if its batch cannot be decoded."""
+    largest_ms = _largest_ms(validator)
     if largest_ms is None:
         return None
-    header = parse_header(os.pread(fd, HEADER_BYTES, walker.largest_at), 0, where)
-    raw = os.pread(fd, header.size_bytes, walker.largest_at)
+    header = parse_header(os.pread(fd, HEADER_BYTES, validator.largest_at), 0, where)
+    raw = os.pread(fd, header.size_bytes, validator.largest_at)
     try:
-        return next((one.offset for one in iter_records(raw, header, where) if one.timestamp_ms == largest_ms), None)
+        return next(
+            (record.offset for record in iter_records(raw, header, where) if record.timestamp_ms == largest_ms), None
+        )
     except CorruptFile:
         return None
 
 
 def metadata_of(row: CatalogSegment, owner: Ownership) -> Mapping[str, str]:
-    """The user metadata of its `.indexes` and its manifest."""
+    """Return the user metadata of the segment's `.indexes` and manifest objects."""
     extras = SegmentExtras(
         log_crc=row.remote.log_crc,
         indexes_crc=row.remote.indexes_crc,

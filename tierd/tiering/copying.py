@@ -1,4 +1,4 @@
-"""Runs copies: a few partitions at a time, one segment each, in turn; failed ones again after a pause with jitter."""
+"""Schedules segment uploads: round-robin over partitions, one segment per partition at a time, with retries."""
 
 import asyncio
 import logging
@@ -21,91 +21,81 @@ from tierd.tiering.copier import Abandoned
 from tierd.tiering.failure_tracker import is_reportable
 from tierd.tiering.passed import passed_to
 from tierd.tiering.plan import CopyFacts, CopyPlan, plan_copy, plan_mends, rolled, uncopied, why_waiting
-from tierd.tiering.rows import CatalogSegment
 from tierd.tiering.state import TierState
 from tierd.tiering.tries import Tries
 
 log = logging.getLogger(__name__)
 
-_RIPENING_LOOK_S = 10.0
+_RECHECK_S = 10.0
 _DELETION_NOTICE_MS = 5_000
 """A missing segment file is no error if the broker reports within this time that it deleted the segment."""
-_PASSED_MS = 1000
-"""No more often retention is asked to let one partition's next segment go."""
+_EXPIRY_REQUEST_INTERVAL_MS = 1000
+"""The minimum interval between requests to delete a partition's expired segments."""
 
 
 @dataclass(slots=True)
 class Attempt:
-    """What is going on with one partition."""
-
     segment: SegmentView | None = None
-    """Being copied now."""
-    begun_ms: int = 0
-    """Monotonic time at which that began."""
+    """The segment that is being uploaded."""
+    begun_ms: int = 0  # monotonic, like the other times here
     task: asyncio.Task[None] | None = None
-    """Of the copy that ran last."""
     failures: int = 0
     error: TierdError | OSError | None = None
     failed: int | None = None
-    """Base of the segment whose last try failed."""
     failed_ms: int = 0
-    """Monotonic time of that failure."""
     timer: asyncio.TimerHandle | None = None
-    """Set while a failed copy pauses."""
-    passed_ms: int = -_PASSED_MS
-    """Monotonic time at which retention was last asked to let the next segment go."""
+    """Set during the backoff after a failure."""
+    passed_ms: int = -_EXPIRY_REQUEST_INTERVAL_MS
 
 
 @dataclass(slots=True)
 class Totals:
-    """Counted since the start; the verbs show differences."""
+    """Counters since startup. Commands report their differences."""
 
     segments: int = 0
     bytes: int = 0
     finished: list[Callable[[], None]] = field(default_factory=list)
-    """Called after every copy, good or bad."""
+    """Called after every attempt, successful or not."""
 
 
 class Copying:
-    """*is_told*: see `Publisher`. *on_copied* is told each committed segment, *on_passed* partitions whose next segment
-    total retention lets go.
+    """Runs on the event loop; the uploads run in threads.
 
-    Loop thread only; the copies themselves run in threads.
+    *on_copied* is called after each commit, and *on_expired* when a partition's next segment has expired before upload.
     """
 
     def __init__(
         self,
-        state: TierState,
-        is_told: Callable[[PartitionId], Awaitable[bool]],
+        context: TierState,
+        ensure_head_current: Callable[[PartitionId], Awaitable[bool]],
         on_copied: Callable[[PartitionId], None],
-        on_passed: Callable[[PartitionId], None] = lambda _: None,
+        on_expired: Callable[[PartitionId], None] = lambda _: None,
     ) -> None:
-        self._state = state
-        self._is_told = is_told
+        self._context = context
+        self._ensure_head_current = ensure_head_current
         self._on_copied = on_copied
-        self._on_passed = on_passed
-        threads = state.options.remote.copy_threads
-        self._copies = ThreadPoolExecutor(threads, "copy")
-        self.tries = Tries(state, self._sent)
+        self._on_expired = on_expired
+        threads = context.options.remote.copy_threads
+        self._executor = ThreadPoolExecutor(threads, "copy")
+        self.tries = Tries(context, self._count_bytes)
         self._queue: OrderedDict[PartitionId, None] = OrderedDict()
         self._attempts: dict[PartitionId, Attempt] = {}
         self._running: set[asyncio.Task[None]] = set()
-        self._ripening: set[PartitionId] = set()
-        self._ripening_timer: asyncio.TimerHandle | None = None
+        self._deferred: set[PartitionId] = set()
+        self._recheck_timer: asyncio.TimerHandle | None = None
         self.totals = Totals()
-        self._counting = threading.Lock()
-        state.failures.add_source(self._failing_uploads)
+        self._totals_lock = threading.Lock()
+        context.failures.add_source(self._failing_uploads)
 
-    # --- what to do --------------------------------------------------------------------------------------------------
+    # --- scheduling --------------------------------------------------------------------------------------------------
     def wake(self, part: PartitionId) -> None:
-        """Something about *part* changed: look whether there is a segment to copy."""
-        self._forgive(part)
+        """Queue the partition for a check whether it has a segment to upload."""
+        self._reset_backoff_if_segment_deleted(part)
         self._queue[part] = None
-        self._pump()
+        self._start_uploads()
 
-    def _forgive(self, part: PartitionId) -> None:
-        """The segment that could not be copied has left the log (retention took it): no reason to pause any more."""
-        attempt, view = self._attempts.get(part), self._state.views.get(part)
+    def _reset_backoff_if_segment_deleted(self, part: PartitionId) -> None:
+        attempt, view = self._attempts.get(part), self._context.views.get(part)
         if attempt is None or view is None or attempt.timer is None:
             return
         if all(segment.base != attempt.failed for segment in view.closed):
@@ -113,11 +103,11 @@ class Copying:
             attempt.failures, attempt.error, attempt.failed, attempt.timer = 0, None, None, None
 
     def wake_all(self) -> None:
-        self._queue.update(dict.fromkeys(self._state.views))
-        self._pump()
+        self._queue.update(dict.fromkeys(self._context.views))
+        self._start_uploads()
 
     def hurry(self) -> None:
-        """Forget the pauses after failures; `tierd copy` asks for now."""
+        """Cancel all backoff delays, for `tierd copy`."""
         for part, attempt in self._attempts.items():
             if attempt.timer is not None:
                 attempt.timer.cancel()
@@ -133,65 +123,65 @@ class Copying:
             del self._attempts[part]
 
     def plan(self, part: PartitionId, *, roll: bool = False) -> CopyPlan:
-        """What is to be copied; with *roll* as if the active segment had been closed."""
-        view, facts = self._state.views[part], self._facts(part)
-        return plan_copy(rolled(view, facts.now_ms) if roll else view, facts)
+        """Plan the partition's uploads; with *roll*, as if its active segment were closed."""
+        view, inputs = self._context.views[part], self._inputs(part)
+        return plan_copy(rolled(view, inputs.now_ms) if roll else view, inputs)
 
     def idle(self, part: PartitionId) -> tuple[SegmentView, ...]:
-        """What waits for nothing but its turn or its next try; empty while a copy of *part* is under way."""
+        """Return the segments that only wait for a thread or a retry; none while the partition is uploading."""
         return () if self.is_busy(part) else self.plan(part).segments
 
     def is_busy(self, part: PartitionId) -> bool:
-        """Whether a copy of it is under way."""
         attempt = self._attempts.get(part)
         return attempt is not None and attempt.segment is not None
 
     def mends(self, part: PartitionId) -> tuple[SegmentView, ...]:
-        """Segments to copy again, because the bucket has lost them."""
-        lost = self._lost(part)
-        return plan_mends(self._state.views[part], self._facts(part), lost)[0] if lost else ()
+        """Return the local segments to upload again because their remote copies are lost."""
+        lost = self._lost_ranges(part)
+        return plan_mends(self._context.views[part], self._inputs(part), lost)[0] if lost else ()
 
-    def _lost(self, part: PartitionId) -> dict[tuple[int, int], int]:
-        return {(loss.base, loss.next_base): loss.size_bytes for loss in self._state.losses.of(part)}
+    def _lost_ranges(self, part: PartitionId) -> dict[tuple[int, int], int]:
+        return {(loss.base, loss.next_base): loss.size_bytes for loss in self._context.losses.of(part)}
 
     def waiting(self, part: PartitionId) -> Waiting | None:
-        view, facts = self._state.views[part], self._facts(part)
-        lost = self._state.losses.of(part)
+        view, inputs = self._context.views[part], self._inputs(part)
+        lost = self._context.losses.of(part)
         if not lost:
-            waiting = why_waiting(view, facts)
-            if waiting is not None and waiting.reason == "claim" and self._state.claim.detail:
-                return Waiting("claim", f"{waiting.detail}: {self._state.claim.detail}")
+            waiting = why_waiting(view, inputs)
+            if waiting is not None and waiting.reason == "claim" and self._context.claim.detail:
+                return Waiting("claim", f"{waiting.detail}: {self._context.claim.detail}")
             return waiting
-        _, gone = plan_mends(view, facts, self._lost(part))
-        first = next((loss for loss in lost if (loss.base, loss.next_base) in gone), lost[0])
-        if gone:
-            then = "and there is no such whole local segment any more: these offsets cannot be read from it"
+        _, unrepairable = plan_mends(view, inputs, self._lost_ranges(part))
+        first = next((loss for loss in lost if (loss.base, loss.next_base) in unrepairable), lost[0])
+        if unrepairable:
+            outcome = (
+                "there is no intact local segment to upload again, so these offsets cannot be read from the bucket"
+            )
         else:
-            then = "it is copied again from the local one" + (f"; {facts.retrying}" if facts.retrying else "")
-        return Waiting("lost", f"offsets {first.base} to {first.next_base - 1}: {first.why}; {then}")
+            outcome = "the local segment will be uploaded again" + (f"; {inputs.retrying}" if inputs.retrying else "")
+        return Waiting("lost", f"offsets {first.base} to {first.next_base - 1}: {first.why}; {outcome}")
 
-    def _next(self, part: PartitionId, attempt: Attempt) -> SegmentView | None:
-        """What to copy now: what was lost before what is new, unless that has just failed."""
-        plan, mends = self.plan(part), self.mends(part)
+    def _next_segment(self, part: PartitionId, attempt: Attempt) -> SegmentView | None:
+        """Return the next segment to upload. Repairs come first, except for one that has just failed."""
+        plan, repairs = self.plan(part), self.mends(part)
         failed = attempt.failed if attempt.error is not None else None
-        queue = [*(one for one in mends if one.base != failed), *plan.segments, *mends]
+        queue = [*(segment for segment in repairs if segment.base != failed), *plan.segments, *repairs]
         if not queue:
-            self._look_again(part, plan.waiting)
-            self._let_go(part, attempt, plan.waiting)
+            self._schedule_recheck(part, plan.waiting)
+            self._request_expiry(part, attempt, plan.waiting)
         return queue[0] if queue else None
 
     def uncopied(self, part: PartitionId) -> tuple[SegmentView, ...]:
-        """Closed segments that are not in the bucket."""
-        row = self._state.catalog.partition(part)
-        return uncopied(self._state.views[part], row.copied_to if row else None)
+        """Return the closed segments that are not in the bucket yet."""
+        row = self._context.catalog.partition(part)
+        return uncopied(self._context.views[part], row.copied_to if row else None)
 
     @property
     def under_way(self) -> int:
-        """Copies that run now."""
         return len(self._running)
 
     def error(self, part: PartitionId) -> TierdError | OSError | None:
-        """Of the last try, until one succeeds."""
+        """Return the error of the last attempt, or None if it succeeded."""
         attempt = self._attempts.get(part)
         return attempt.error if attempt else None
 
@@ -201,7 +191,7 @@ class Copying:
         if attempt is None or attempt.error is None:
             return False
         if isinstance(attempt.error, FileNotFoundError):
-            return self._state.clock.monotonic_ms() - attempt.failed_ms >= _DELETION_NOTICE_MS
+            return self._context.clock.monotonic_ms() - attempt.failed_ms >= _DELETION_NOTICE_MS
         return is_permanent(attempt.error)
 
     def failures(self, part: PartitionId) -> int:
@@ -212,8 +202,8 @@ class Copying:
         for part, attempt in self._attempts.items():
             if attempt.error is None or not is_reportable(attempt.error, attempt.failures):
                 continue
-            view = self._state.views.get(part)
-            if view is not None and (self.uncopied(part) or self._state.losses.of(part)):
+            view = self._context.views.get(part)
+            if view is not None and (self.uncopied(part) or self._context.losses.of(part)):
                 yield Failure(
                     operation=Operation.UPLOAD,
                     error=error_text(attempt.error),
@@ -222,173 +212,177 @@ class Copying:
                     attempts=attempt.failures,
                 )
 
-    def _facts(self, part: PartitionId) -> CopyFacts:
-        row = self._state.catalog.partition(part)
+    def _inputs(self, part: PartitionId) -> CopyFacts:
+        row = self._context.catalog.partition(part)
         attempt = self._attempts.get(part, Attempt())
-        store, limits = self._state.bucket.store, self._state.bucket.limits
+        store, limits = self._context.bucket.store, self._context.bucket.limits
         return CopyFacts(
-            claim=self._state.claim.state,
+            claim=self._context.claim.state,
             copied_to=row.copied_to if row else None,
             loaded=row is not None,
             copying=attempt.segment.base if attempt.segment else None,
-            copying_ms=self._state.clock.monotonic_ms() - attempt.begun_ms,
+            copying_ms=self._context.clock.monotonic_ms() - attempt.begun_ms,
             silent_ms=store.calls.silent_ms if isinstance(store, WatchedStore) and store.calls.refusal is None else 0,
             quota=None if limits is None else limits.holding_copies,
-            retrying=None if attempt.error is None else _failures(attempt),
-            passed_to=passed_to(self._state, self._state.views[part], row.copied_to if row else None),
-            paused=None if self._state.paused is None else str(self._state.paused),
-            now_ms=self._state.clock.now_ms(),
+            retrying=None if attempt.error is None else _describe_retry(attempt),
+            passed_to=passed_to(self._context, self._context.views[part], row.copied_to if row else None),
+            paused=None if self._context.paused is None else str(self._context.paused),
+            now_ms=self._context.clock.now_ms(),
         )
 
-    def _pump(self) -> None:
-        """Start copies while a thread is free; each partition has one at a time, then goes to the end of the queue."""
-        while self._queue and len(self._running) < self._state.options.remote.copy_threads:
-            if not self._state.held or self._state.stopping or self._state.paused is not None:
+    def _start_uploads(self) -> None:
+        """Start uploads while threads are free. After each segment, its partition returns to the end of the queue."""
+        while self._queue and len(self._running) < self._context.options.remote.copy_threads:
+            if not self._context.held or self._context.stopping or self._context.paused is not None:
                 return
             part, _ = self._queue.popitem(last=False)
             attempt = self._attempts.setdefault(part, Attempt())
-            if part not in self._state.views or attempt.segment is not None or attempt.timer is not None:
+            if part not in self._context.views or attempt.segment is not None or attempt.timer is not None:
                 continue
-            segment = self._next(part, attempt)
+            segment = self._next_segment(part, attempt)
             if segment is None:
                 continue
-            attempt.segment, attempt.begun_ms = segment, self._state.clock.monotonic_ms()
-            task = asyncio.ensure_future(self._copy(self._state.views[part], segment, attempt))
+            attempt.segment, attempt.begun_ms = segment, self._context.clock.monotonic_ms()
+            task = asyncio.ensure_future(self._upload(self._context.views[part], segment, attempt))
             attempt.task = task
             self._running.add(task)
-            task.add_done_callback(self._done)
+            task.add_done_callback(self._on_task_done)
 
-    def _let_go(self, part: PartitionId, attempt: Attempt, waiting: Waiting | None) -> None:
-        """Retention's own look may be far off, and what can be copied lies behind."""
-        now_ms = self._state.clock.monotonic_ms()
-        if waiting is None or waiting.reason != "passed" or now_ms < attempt.passed_ms + _PASSED_MS:
+    def _request_expiry(self, part: PartitionId, attempt: Attempt, waiting: Waiting | None) -> None:
+        """Run retention early, because an expired segment blocks the later ones until the log start offset passes
+        it."""
+        now_ms = self._context.clock.monotonic_ms()
+        if waiting is None or waiting.reason != "passed" or now_ms < attempt.passed_ms + _EXPIRY_REQUEST_INTERVAL_MS:
             return
         attempt.passed_ms = now_ms
-        self._on_passed(part)
+        self._on_expired(part)
 
-    def _look_again(self, part: PartitionId, waiting: Waiting | None) -> None:
-        """Time alone may make it ready."""
+    def _schedule_recheck(self, part: PartitionId, waiting: Waiting | None) -> None:
+        """Poll a partition whose wait can end through time alone, without a change that would wake it."""
         if waiting is None or waiting.reason not in ("uncleaned", "lag"):
             return
-        self._ripening.add(part)
-        if self._ripening_timer is None:
-            self._ripening_timer = asyncio.get_running_loop().call_later(_RIPENING_LOOK_S, self._look_at_ripening)
+        self._deferred.add(part)
+        if self._recheck_timer is None:
+            self._recheck_timer = asyncio.get_running_loop().call_later(_RECHECK_S, self._recheck_deferred)
 
-    def _look_at_ripening(self) -> None:
-        self._ripening_timer = None
-        parts, self._ripening = self._ripening, set()
+    def _recheck_deferred(self) -> None:
+        self._recheck_timer = None
+        parts, self._deferred = self._deferred, set()
         self._queue.update(dict.fromkeys(parts))
-        self._pump()
+        self._start_uploads()
 
     async def hold(self, part: PartitionId) -> None:
-        """Return once no copy of *part* runs and it is known of every earlier one what became of it.
+        """Wait for the partition's upload in progress and resolve interrupted ones. Raises RemoteUnavailable.
 
-        Its view says `cleaning`, so none begins meanwhile. Raises RemoteUnavailable.
+        This precedes compaction. The view is already marked `cleaning`, so no new upload starts.
         """
         attempt = self._attempts.get(part)
         if attempt is not None and attempt.segment is not None and attempt.task is not None:
             await asyncio.wait({attempt.task})
-        if not self._state.held or self._state.catalog.partition(part) is None:
-            raise RemoteUnavailable("what the bucket has of this partition is not known yet")
-        await self._state.blocking(lambda: self.tries.settle(part))
-        self._state.tell(part)
+        if not self._context.held or self._context.catalog.partition(part) is None:
+            raise RemoteUnavailable("the partition's remote state is not known yet")
+        await self._context.blocking(lambda: self.tries.settle(part))
+        self._context.tell(part)
 
-    def _done(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._running.discard(task)
         if not task.cancelled():
-            task.result()  # what is not handled in _copy is a bug: the loop's handler ends the process
-        self._pump()
+            task.result()  # an unhandled exception is a bug; the loop's handler ends the process
+        self._start_uploads()
         if not self._running:
             self.tries.buffers.trim()
 
-    # --- one copy ----------------------------------------------------------------------------------------------------
-    async def _copy(self, view: PartitionView, segment: SegmentView, attempt: Attempt) -> None:
-        state, part = self._state, view.id
+    # --- one upload--------------------------------------------------------------------------------------------------
+    async def _upload(self, view: PartitionView, segment: SegmentView, attempt: Attempt) -> None:
+        context, part = self._context, view.id
         loop = asyncio.get_running_loop()
-        begun_ms = state.clock.monotonic_ms()
+        started_ms = context.clock.monotonic_ms()
         try:
-            last = state.catalog.last(part)
-            if last is not None and not last.remote.size_bytes and not await self._is_told(part):
+            last = context.catalog.last(part)
+            if last is not None and not last.remote.size_bytes and not await self._ensure_head_current(part):
                 raise RemoteUnavailable(
-                    f"the head does not name [{last.remote.base}, {last.remote.next_base}) as empty"
+                    f"cannot record the empty range [{last.remote.base}, {last.remote.next_base}) in the head"
                 )
-            lost = {loss.segment_id for loss in state.losses.of(part)}
-            retired = await loop.run_in_executor(self._copies, lambda: self.tries.run(view, segment, lost))
+            lost = {loss.segment_id for loss in context.losses.of(part)}
+            replaced = await loop.run_in_executor(self._executor, lambda: self.tries.run(view, segment, lost))
         except Abandoned:
             attempt.segment = None
-            self._queue[part] = None  # for when a pause is over, which it may be already
-        except ClaimLost as lost:  # nothing was committed; a row names the objects, which are the winner's to judge
+            self._queue[part] = None  # uploads may already have been resumed
+        # Fenced before the commit. The new owner decides what happens to the uploaded objects.
+        except ClaimLost as lost:
             attempt.segment = None
-            state.ownership.mark_fenced(part, str(lost))
+            context.ownership.mark_fenced(part, str(lost))
         except (TierdError, OSError) as error:
             attempt.segment = None
-            now = state.views.get(part)
-            if isinstance(error, FileNotFoundError) and now is not None and now.directory != view.directory:
-                self._queue[part] = None  # it has moved to another data directory: from there, at once
+            current = context.views.get(part)
+            if isinstance(error, FileNotFoundError) and current is not None and current.directory != view.directory:
+                self._queue[part] = None  # the partition moved to another data directory; retry at once
             else:
-                self._failed(part, attempt, segment, error)
-            self._forgive(part)
+                self._schedule_retry(part, attempt, segment, error)
+            self._reset_backoff_if_segment_deleted(part)
         else:
             attempt.segment, attempt.failures, attempt.error = None, 0, None
             self.totals.segments += 1
-            took_ms = state.clock.monotonic_ms() - begun_ms
-            facts = {"partition": str(view.name), "base": segment.base, "bytes": segment.size_bytes, "took_ms": took_ms}
-            log.info("segment copied again" if retired else "segment copied", extra=facts)
-            self._mended(part, retired)
-            state.tell(part)
+            took_ms = context.clock.monotonic_ms() - started_ms
+            fields = {
+                "partition": str(view.name),
+                "base": segment.base,
+                "bytes": segment.size_bytes,
+                "took_ms": took_ms,
+            }
+            log.info("segment copied again" if replaced else "segment copied", extra=fields)
+            for row in replaced:
+                context.forget(row.remote.segment_id)
+            context.losses.mended(part, replaced)
+            context.tell(part)
             self._on_copied(part)
             self._queue[part] = None
-        for told in list(self.totals.finished):
-            told()
-
-    def _mended(self, part: PartitionId, retired: list[CatalogSegment]) -> None:
-        for row in retired:
-            self._state.forget(row.remote.segment_id)
-        if retired:
-            self._state.losses.mended(part, retired)
+        for listener in list(self.totals.finished):
+            listener()
 
     def count(self, size_bytes: int) -> None:
-        """A segment that went to the bucket in another way. Any thread."""
-        with self._counting:
+        """Count a segment that was uploaded outside the scheduler. Thread-safe."""
+        with self._totals_lock:
             self.totals.segments += 1
             self.totals.bytes += size_bytes
 
-    def _sent(self, length: int) -> None:
-        """Called by upload threads."""
-        with self._counting:
+    def _count_bytes(self, length: int) -> None:
+        """Called by the upload threads."""
+        with self._totals_lock:
             self.totals.bytes += length
 
-    def _failed(self, part: PartitionId, attempt: Attempt, segment: SegmentView, error: TierdError | OSError) -> None:
-        """Again after a pause: doubled each time; the longest at once when another try is unlikely to help."""
+    def _schedule_retry(
+        self, part: PartitionId, attempt: Attempt, segment: SegmentView, error: TierdError | OSError
+    ) -> None:
+        """Retry with exponential backoff, or after the maximum delay if the error is unlikely to be transient."""
         attempt.failures += 1
-        attempt.error, attempt.failed, attempt.failed_ms = error, segment.base, self._state.clock.monotonic_ms()
-        backoff = Backoff(self._state.options.retry_ms, self._state.options.remote.retry_max_ms)
+        attempt.error, attempt.failed, attempt.failed_ms = error, segment.base, self._context.clock.monotonic_ms()
+        backoff = Backoff(self._context.options.retry_ms, self._context.options.remote.retry_max_ms)
         pause_ms = backoff.delay_ms(attempt.failures) if isinstance(error, RemoteUnavailable) else backoff.max_ms
         pause_s = pause_ms / 1000 * random.uniform(0.5, 1)  # noqa: S311 (jitter)
-        facts = {"base": segment.base, "failures": attempt.failures, "pause_s": pause_s}
-        log.warning("copy failed: %s", error, extra={"partition": self._state.views.name_of(part), **facts})
-        attempt.timer = asyncio.get_running_loop().call_later(pause_s, self._again, part, attempt)
+        fields = {"base": segment.base, "failures": attempt.failures, "pause_s": pause_s}
+        log.warning("copy failed: %s", error, extra={"partition": self._context.views.name_of(part), **fields})
+        attempt.timer = asyncio.get_running_loop().call_later(pause_s, self._retry, part, attempt)
 
-    def _again(self, part: PartitionId, attempt: Attempt) -> None:
+    def _retry(self, part: PartitionId, attempt: Attempt) -> None:
         attempt.timer = None
         self.wake(part)
 
     async def close(self) -> None:
-        """*state.stopping* is set and the store is closed: copies give up soon; wait for them."""
-        if self._ripening_timer is not None:
-            self._ripening_timer.cancel()
+        """Wait for the uploads to cancel themselves. The caller has set `context.stopping` and closed the store."""
+        if self._recheck_timer is not None:
+            self._recheck_timer.cancel()
         for attempt in self._attempts.values():
             if attempt.timer is not None:
                 attempt.timer.cancel()
         await asyncio.gather(*self._running, return_exceptions=True)
-        self._copies.shutdown(wait=False, cancel_futures=True)
+        self._executor.shutdown(wait=False, cancel_futures=True)
         self.tries.close()
 
 
-def _failures(attempt: Attempt) -> str:
-    """In words: how many, why the last one, and when it is tried again."""
-    failed = f"try {attempt.failures} failed: {printable(str(attempt.error))}"
+def _describe_retry(attempt: Attempt) -> str:
+    failed = f"attempt {attempt.failures} failed: {printable(str(attempt.error))}"
     if attempt.timer is None:
         return failed
     left_s = max(0.0, attempt.timer.when() - asyncio.get_running_loop().time())
-    return f"{failed}; the next one begins in {left_s:.0f} s"
+    return f"{failed}; retrying in {left_s:.0f} s"

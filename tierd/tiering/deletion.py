@@ -1,10 +1,7 @@
-"""Takes objects out of the bucket (remote/LAYOUT.md, "Deleting"). Blocking; resumable after a stop at any step.
-
-Catalog DELETE_STARTED -> manifests, in a request of their own -> the other objects -> DELETE_FINISHED.
-"""
+"""Deletes the objects of segments."""
 
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
 from tierd.remote.keys import ObjectKind
 from tierd.remote.open import Bucket
@@ -17,32 +14,28 @@ from tierd.tiering.rows import CatalogSegment
 log = logging.getLogger(__name__)
 
 BATCH = 300
-"""Segments in one go: two objects each and their manifests stay below 1,000 keys a request."""
+"""Segments per batch. With three objects each, a request stays below the S3 limit of 1,000 keys."""
 
 
 def delete_segments(
     bucket: Bucket, catalog: Catalog, refusals: Refusals, segments: Sequence[CatalogSegment], *, now_ms: int
 ) -> int:
-    """Delete them; give how many are gone. What the bucket refuses stays DELETE_STARTED, due in a day.
+    """Delete the segments and return how many were deleted. Blocking.
 
-    Raises RemoteUnavailable; what was begun is then finished by a later call (`due`).
+    A refused delete stays DELETE_STARTED and is due again in a day. After RemoteUnavailable, `due_deletes` returns the
+    unfinished ones.
     """
-    gone = 0
-    for batch in _batches(segments):
+    deleted = 0
+    for start in range(0, len(segments), BATCH):
+        batch = segments[start : start + BATCH]
         catalog.deleting(*[row for row in batch if row.state is not CopyState.DELETE_STARTED])
-        gone += _delete_batch(bucket, catalog, refusals, batch, now_ms)
-    return gone
+        deleted += _delete_batch(bucket, catalog, refusals, batch, now_ms)
+    return deleted
 
 
 def due(catalog: Catalog, now_ms: int) -> list[CatalogSegment]:
-    """Deletes that were begun and may go on now."""
-    begun = catalog.in_state(CopyState.DELETE_STARTED)
-    return [row for row in begun if row.due_ms is None or row.due_ms <= now_ms]
-
-
-def _batches(segments: Sequence[CatalogSegment]) -> Iterator[Sequence[CatalogSegment]]:
-    for at in range(0, len(segments), BATCH):
-        yield segments[at : at + BATCH]
+    started = catalog.in_state(CopyState.DELETE_STARTED)
+    return [row for row in started if row.due_ms is None or row.due_ms <= now_ms]
 
 
 def _delete_batch(
@@ -57,24 +50,24 @@ def _delete_batch(
     ready = [row for row in with_objects if row.remote.manifest_key not in refused]
     outcomes += bucket.store.delete([key for row in ready for key in (row.remote.log_key, row.remote.indexes_key)])
     refused = _refused(outcomes)
-    stuck = [row for row in with_objects if refused & _keys(row)]
-    if stuck:
-        catalog.deleting(*stuck, due_ms=now_ms + REFUSED_AGAIN_MS)
-    done = [row for row in batch if row not in stuck]
+    refused_rows = [row for row in with_objects if refused & _keys(row)]
+    if refused_rows:
+        catalog.deleting(*refused_rows, due_ms=now_ms + REFUSED_AGAIN_MS)
+    done = [row for row in batch if row not in refused_rows]
     catalog.deleted(*done)
-    _note(refusals, batch, Stuck.of(outcomes), len(stuck), now_ms)
+    _record_refusal(refusals, batch, Stuck.of(outcomes), len(refused_rows), now_ms)
     return len(done)
 
 
-def _note(
+def _record_refusal(
     refusals: Refusals, batch: Sequence[CatalogSegment], refusal: Stuck | None, segments: int, now_ms: int
 ) -> None:
-    if refusal is not None:  # one line, however many they are
-        facts = {"segments": segments, "key": refusal.key, "reason": refusal.why, "locked_until_ms": refusal.until_ms}
-        log.error("the bucket refuses a delete; it is tried again in a day", extra=facts)
+    if refusal is not None:  # log once per batch
+        fields = {"segments": segments, "key": refusal.key, "reason": refusal.why, "locked_until_ms": refusal.until_ms}
+        log.error("the bucket refused a delete; retrying in one day", extra=fields)
     for part in {row.remote.part for row in batch}:
-        mine = refusal if refusal is not None and any(refusal.key in _keys(row) for row in batch) else None
-        refusals.note(part, mine, now_ms + REFUSED_AGAIN_MS)
+        batch_refusal = refusal if refusal is not None and any(refusal.key in _keys(row) for row in batch) else None
+        refusals.note(part, batch_refusal, now_ms + REFUSED_AGAIN_MS)
 
 
 def _keys(row: CatalogSegment) -> set[str]:
@@ -86,6 +79,6 @@ def _refused(outcomes: Sequence[DeleteOutcome]) -> set[str]:
 
 
 def _abort_uploads(bucket: Bucket, row: CatalogSegment) -> None:
-    """Parts of a multipart upload that a failed or killed copy left behind."""
+    """Abort the multipart uploads that a failed or interrupted attempt left behind."""
     for upload in list(bucket.store.list_uploads(row.remote.log_key)):
         bucket.store.abort_upload(upload.key, upload.upload_id)

@@ -1,7 +1,7 @@
-"""Where local records are not those that the bucket has at the same offsets: two runs wrote there, each for itself.
+"""Detects local logs that have different records than the bucket at the same offsets.
 
-That happens when a copy of a data directory, or an older state of it, was written to while the bucket did not answer.
-The leader epochs of both sides tell, and the first appends of runs whose claim the bucket never took.
+This happens when a copy or backup of a data directory accepts writes while the bucket is unreachable. The evidence is
+the leader epochs on both sides, and the first appends of runs that never obtained their claim.
 """
 
 import json
@@ -21,7 +21,7 @@ _UNCLAIMED = "unclaimed"
 
 
 def outside(catalog: Catalog, views: Iterable[PartitionView]) -> dict[PartitionId, int]:
-    """Partitions whose local log leaves the bucket's history below the copied end, and the offset where it does."""
+    """Return the first divergent offset of each partition that diverges below the end of its uploaded data."""
     unclaimed = unclaimed_firsts(catalog)
     found = {}
     for view in views:
@@ -39,24 +39,24 @@ def outside(catalog: Catalog, views: Iterable[PartitionView]) -> dict[PartitionI
 
 
 def differs_at(local: Sequence[EpochStart], remote: Iterable[RemoteSegment], stop: int) -> int | None:
-    """The first offset below *stop* that lies in different epochs here and there. What either does not know fits."""
+    """Return the first offset below *stop* whose local and remote epochs differ. An unknown epoch matches any."""
     for segment in remote:
         end = min(segment.next_base, stop)
-        turns = {one.start for one in (*local, *segment.epochs) if segment.base < one.start < end}
-        for offset in sorted({segment.base, *turns} if segment.base < end else ()):
-            here, there = epoch_at(local, offset), epoch_at(segment.epochs, offset)
-            if here is not None and there is not None and here != there:
+        epoch_starts = {entry.start for entry in (*local, *segment.epochs) if segment.base < entry.start < end}
+        for offset in sorted({segment.base, *epoch_starts} if segment.base < end else ()):
+            local_epoch, remote_epoch = epoch_at(local, offset), epoch_at(segment.epochs, offset)
+            if local_epoch is not None and remote_epoch is not None and local_epoch != remote_epoch:
                 return offset
     return None
 
 
 def epoch_at(epochs: Sequence[EpochStart], offset: int) -> int | None:
-    at = bisect_right(epochs, offset, key=lambda one: one.start)
-    return epochs[at - 1].epoch if at else None
+    index = bisect_right(epochs, offset, key=lambda entry: entry.start)
+    return epochs[index - 1].epoch if index else None
 
 
 def local_epochs(view: PartitionView) -> tuple[EpochStart, ...]:
-    """Those of the local checkpoint; empty when there is none to read."""
+    """Read the local leader epoch checkpoint. Return no entries if it is missing or corrupt."""
     try:
         entries = parse_epochs((view.directory / LEADER_EPOCH_CHECKPOINT).read_bytes(), LEADER_EPOCH_CHECKPOINT)
     except (FileNotFoundError, CorruptFile):
@@ -64,15 +64,14 @@ def local_epochs(view: PartitionView) -> tuple[EpochStart, ...]:
     return tuple(EpochStart(entry.epoch, entry.start_offset) for entry in entries)
 
 
-# --- runs whose claim was never taken --------------------------------------------------------------------------------
 def unclaimed_firsts(catalog: Catalog) -> dict[PartitionId, int]:
-    """The first offset of each partition that a run may have written to without ever having the bucket."""
+    """Return, for each partition, the first offset that a run may have written without ever holding the claim."""
     rows = json.loads(catalog.get(_UNCLAIMED) or "[]")
     return {PartitionId(Uuid.parse(topic_id), number): first for topic_id, number, first in rows}
 
 
 def add_unclaimed(catalog: Catalog, firsts: Mapping[PartitionId, int]) -> None:
-    """A run ended without its claim: remember where it began, if no earlier one did so further back."""
+    """Record the first appends of a run that ended without its claim. The lowest offset of each partition is kept."""
     known = unclaimed_firsts(catalog)
     merged = {**firsts, **{part: min(first, firsts.get(part, first)) for part, first in known.items()}}
     rows = [[str(part.topic_id), part.partition, first] for part, first in sorted(merged.items())]
@@ -80,6 +79,6 @@ def add_unclaimed(catalog: Catalog, firsts: Mapping[PartitionId, int]) -> None:
 
 
 def forget_unclaimed(catalog: Catalog) -> None:
-    """A run has the bucket, and all local records fit to it."""
+    """Clear the record once a run holds the claim and all local logs agree with the bucket."""
     if catalog.get(_UNCLAIMED) not in (None, "[]"):
         catalog.put(_UNCLAIMED, "[]")

@@ -1,7 +1,4 @@
-"""Offsets that left the disk before they were ever copied, because somebody asked for that: `dropping` decides.
-
-They are kept in the catalog until the partition goes, so that its head can say so whenever the bucket answers again.
-"""
+"""Catalog records of offsets that were dropped before upload."""
 
 import json
 from collections.abc import Iterable, Sequence
@@ -15,40 +12,44 @@ By = dict[str, tuple[Gap, ...]]
 
 
 class DroppedOffsets:
-    """By partition, ascending. The catalog writes what `with_one` and `without` give, then says `now`."""
+    """Offsets that were deleted locally before upload (`tierd.disk.drop.bytes`), ascending for each partition.
 
-    def __init__(self, kept: str | None) -> None:
+    They are kept until the partition is deleted, so that its head can record them once the bucket is reachable. The
+    catalog commits the result of `json_with` or `json_without` and then calls `load`.
+    """
+
+    def __init__(self, stored_json: str | None) -> None:
         self._gaps: By = {}
-        self.now(kept or "{}")
+        self.now(stored_json or "{}")
 
     def __bool__(self) -> bool:
         return bool(self._gaps)
 
-    def now(self, kept: str) -> None:
-        """*kept* is durable."""
-        self._gaps = {part: tuple(Gap(**gap) for gap in gaps) for part, gaps in json.loads(kept).items()}
+    def now(self, stored_json: str) -> None:
+        self._gaps = {part: tuple(Gap(**gap) for gap in gaps) for part, gaps in json.loads(stored_json).items()}
 
     def of(self, part: PartitionId) -> tuple[Gap, ...]:
         return self._gaps.get(str(part), ())
 
     def with_one(self, part: PartitionId, gap: Gap) -> str:
-        """All of them with *gap*, which lies behind those that are there: one that it touches goes on with it."""
+        """Return the JSON with *gap* appended, merged with the previous gap if the two are adjacent."""
         gaps = self.of(part)
         if gaps and gaps[-1].stop == gap.start:
             gaps, gap = gaps[:-1], replace(gap, start=gaps[-1].start)
-        return _text({**self._gaps, str(part): (*gaps, gap)})
+        return _to_json({**self._gaps, str(part): (*gaps, gap)})
 
     def without(self, part: PartitionId) -> str:
-        """All but those of *part*."""
-        return _text({other: gaps for other, gaps in self._gaps.items() if other != str(part)})
+        return _to_json({other: gaps for other, gaps in self._gaps.items() if other != str(part)})
 
 
-def _text(gaps: By) -> str:
-    return json.dumps({part: [asdict(gap) for gap in some] for part, some in gaps.items()})
+def _to_json(gaps: By) -> str:
+    return json.dumps({part: [asdict(gap) for gap in ranges] for part, ranges in gaps.items()})
 
 
-def still_missing(gaps: Iterable[Gap], there: Sequence[tuple[int, int]]) -> tuple[Gap, ...]:
-    """*gaps* without the ranges that are *there* after all: a copy may be committed though nobody has heard of it."""
+def still_missing(gaps: Iterable[Gap], committed: Sequence[tuple[int, int]]) -> tuple[Gap, ...]:
+    """Return *gaps* without the *committed* ranges. An upload that seemed to fail may have been committed anyway."""
     return tuple(
-        replace(gap, start=start, stop=stop) for gap in gaps for start, stop in uncovered(there, gap.start, gap.stop)
+        replace(gap, start=start, stop=stop)
+        for gap in gaps
+        for start, stop in uncovered(committed, gap.start, gap.stop)
     )

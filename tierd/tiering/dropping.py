@@ -1,7 +1,8 @@
-"""The last stage of an outage, only if asked for (tierd.disk.drop.bytes): what was never copied leaves the disk, too.
+"""Deletes segments that were never uploaded when a disk is nearly full. Enabled only by `tierd.disk.drop.bytes`.
 
-Before it goes the catalog has it as an accepted gap, with the copied end behind it, in one durable step; a run that is
-cut off there takes the files away later. What the bucket has goes before anything else, also while it is silent.
+Uploaded segments are evicted first, even if the bucket is unreachable. Before any other segment is deleted, one catalog
+transaction records its offsets as a gap and moves the upload position past them. After a crash at that point, the next
+run deletes the files.
 """
 
 import logging
@@ -22,18 +23,20 @@ from tierd.tiering.state import TierState
 log = logging.getLogger(__name__)
 
 WHO = "tierd.disk.drop.bytes"
-_MORE = 8
-"""So much is dropped that this part of the limit more is free, as everywhere (`storage.reserve`)."""
+_HEADROOM_DIVISOR = 8
+"""Free one eighth more than the limit, which is the same hysteresis as for the disk reserve."""
 
 
 def oldest(backlogs: Mapping[PartitionId, Sequence[SegmentView]], need_bytes: int) -> dict[PartitionId, int]:
-    """Up to which offset each log has to go for *need_bytes*: whole segments, those first that were appended to longest
-    ago, and none before those below it. All there is when that is not enough."""
+    """Return the offset up to which each log must be deleted to free *need_bytes*, or as much as possible.
+
+    Whole segments are chosen by oldest append time, and in offset order within a partition.
+    """
     rows = []
     for order, (part, segments) in enumerate(backlogs.items()):
         since_ms = 0
         for segment in segments:
-            since_ms = max(since_ms, segment.append_ms)  # a file's time may be anything: their order is not
+            since_ms = max(since_ms, segment.append_ms)  # file times need not increase with the offsets
             rows.append((since_ms, order, segment.base, part, segment))
     targets: dict[PartitionId, int] = {}
     for _, _, _, part, segment in sorted(rows, key=lambda row: row[:3]):
@@ -45,105 +48,109 @@ def oldest(backlogs: Mapping[PartitionId, Sequence[SegmentView]], need_bytes: in
 
 
 class Dropping:
-    """Loop thread only."""
+    """Runs on the event loop."""
 
-    def __init__(self, state: TierState, copying: Copying, retention: Retention, disk: Disk) -> None:
-        self._state = state
-        self._copying = copying
+    def __init__(self, context: TierState, scheduler: Copying, retention: Retention, disk: Disk) -> None:
+        self._context = context
+        self._scheduler = scheduler
         self._retention = retention
         self._disk = disk
-        self.limit_bytes = state.options.disk_drop_bytes
-        self.leaving = Leaving(state.clock)
+        self.limit_bytes = context.options.disk_drop_bytes
+        self.leaving = Leaving(context.clock)
 
     async def tick(self) -> None:
-        """Go on with what was cut off, then look at each data directory."""
-        state = self._state
-        if state.stopping or not state.held or state.options.watch is not None:  # there pins go: `watching.keeping`
+        """Finish interrupted drops, then check the free space of each data directory."""
+        context = self._context
+        if context.stopping or not context.held or context.options.watch is not None:  # watch mode drops pins instead
             return
-        for view in list(state.views.values()):
-            await self._finish(view)
+        for view in list(context.views.values()):
+            await self._finish_drop(view)
         if not self.limit_bytes or self._retention.trouble() is not None:
             return
-        for directory in {view.directory.parent for view in state.views.values()}:
-            await self._relieve(directory)
+        for directory in {view.directory.parent for view in context.views.values()}:
+            await self._free_space(directory)
 
-    async def _finish(self, view: PartitionView) -> None:
-        """What was dropped may lie on the disk still: the power was cut, or the broker could not take it away."""
-        gaps = self._state.catalog.dropped.of(view.id)
-        behind = max((gap.stop for gap in gaps if gap.start <= view.local_start < gap.stop), default=0)
-        if behind and view.closed and view.closed[0].next_base <= behind:
-            await self._evict(view, behind)
+    async def _finish_drop(self, view: PartitionView) -> None:
+        """Delete the files that a crash or a broker error left behind after their gap was recorded."""
+        gaps = self._context.catalog.dropped.of(view.id)
+        gap_end = max((gap.stop for gap in gaps if gap.start <= view.local_start < gap.stop), default=0)
+        if gap_end and view.closed and view.closed[0].next_base <= gap_end:
+            await self._evict(view, gap_end)
 
-    async def _relieve(self, directory: Path) -> None:
-        """What the bucket has first, as far as it was whole when it was looked at last: nobody can ask again now."""
-        need_bytes = self._missing_bytes(directory)
+    async def _free_space(self, directory: Path) -> None:
+        """Evict uploaded segments, trusting their last check because the bucket may be down. Then drop others."""
+        need_bytes = self._bytes_to_free(directory)
         if need_bytes <= 0:
             return
         copied = {view.id: self._retention.evictable_now(view) for view in self._tiered(directory)}
         for part, target in oldest(copied, need_bytes).items():
-            await self._evict(self._state.views[part], target)
-        need_bytes = self._missing_bytes(directory)
+            await self._evict(self._context.views[part], target)
+        need_bytes = self._bytes_to_free(directory)
         if need_bytes <= 0:
             return
         uncopied = {view.id: self._droppable(view) for view in self._tiered(directory)}
         for part, target in oldest(uncopied, need_bytes).items():
             await self._drop(part, target)
 
-    def _missing_bytes(self, directory: Path) -> int:
-        """How much has to go; none while there is room, or will be in a moment."""
+    def _bytes_to_free(self, directory: Path) -> int:
+        """Return how many bytes must be freed. Files that are about to be deleted count as free space."""
         assert self.limit_bytes is not None
         try:
             free_bytes = self._disk.free_bytes(directory) + self.leaving.bytes_in(directory)
         except OSError as error:
-            log.warning("free room cannot be asked: %s", error, extra={"directory": str(directory)})
+            log.warning("cannot determine free disk space: %s", error, extra={"directory": str(directory)})
             return 0
-        return self.limit_bytes + self.limit_bytes // _MORE - free_bytes if free_bytes < self.limit_bytes else 0
+        return (
+            self.limit_bytes + self.limit_bytes // _HEADROOM_DIVISOR - free_bytes
+            if free_bytes < self.limit_bytes
+            else 0
+        )
 
     def _tiered(self, directory: Path) -> list[PartitionView]:
-        views = self._state.views.values()
+        views = self._context.views.values()
         return [view for view in views if view.directory.parent == directory and view.settings.remote_storage_enable]
 
     def _droppable(self, view: PartitionView) -> Sequence[SegmentView]:
-        """Closed segments that would be copied now if the bucket took them, unless one of the partition is under way.
-        None while the disk has something below them: that the bucket lost it, or it may not go, is why it is there."""
-        ready = self._copying.idle(view.id)
+        """Return the segments that are ready for upload, unless an upload is running or an older segment must stay."""
+        ready = self._scheduler.idle(view.id)
         return ready if ready and view.closed[0] == ready[0] else ()
 
     async def _drop(self, part: PartitionId, stop: int) -> None:
-        state, view = self._state, self._state.views.get(part)
-        if view is None or not any(one.next_base == stop for one in self._droppable(view)):
-            return  # others were dropped meanwhile, and a copy has begun, or the partition is gone
-        row = state.catalog.partition(part)
+        context, view = self._context, self._context.views.get(part)
+        if view is None or not any(segment.next_base == stop for segment in self._droppable(view)):
+            return  # an upload has started meanwhile, or the partition was deleted
+        row = context.catalog.partition(part)
         start = max(view.log_start, row.copied_to or 0 if row is not None else 0)
-        error = self._copying.error(part)
-        why = f"dropped before it was copied: the disk had less free room than {show_bytes(self.limit_bytes or 0)}"
-        why += "" if error is None else f", and the copy had failed: {error}"
-        gap = Gap(start=start, stop=stop, reason=why, who=WHO, accepted_ms=state.clock.now_ms())
-        state.catalog.drop_uncopied(part, view.name.topic, gap)
-        facts = {"partition": str(view.name), "start": start, "stop": stop, "directory": str(view.directory.parent)}
-        log.error("RECORDS ARE LOST, as tierd.disk.drop.bytes asks for: %s", why, extra=facts)
-        state.tell(part)
+        error = self._scheduler.error(part)
+        reason = f"dropped before upload because free disk space fell below {show_bytes(self.limit_bytes or 0)}"
+        reason += "" if error is None else f"; the upload had failed: {error}"
+        gap = Gap(start=start, stop=stop, reason=reason, who=WHO, accepted_ms=context.clock.now_ms())
+        context.catalog.drop_uncopied(part, view.name.topic, gap)
+        fields = {"partition": str(view.name), "start": start, "stop": stop, "directory": str(view.directory.parent)}
+        log.error("RECORDS ARE LOST because tierd.disk.drop.bytes is set: %s", reason, extra=fields)
+        context.tell(part)
         await self._evict(view, stop)
 
     async def _evict(self, view: PartitionView, target: int) -> None:
         try:
-            local_start = await self._state.local.evict(view.id, target)
+            local_start = await self._context.local.evict(view.id, target)
         except TierdError as error:
-            log.warning("%s stays on its disk: %s", view.name, error)  # the next tick tries again
+            log.warning("cannot delete local segments of %s: %s", view.name, error)  # the next tick tries again
             return
-        log.info("local segments left a full disk", extra={"partition": str(view.name), "local_start": local_start})
+        log.info(
+            "deleted local segments to free space", extra={"partition": str(view.name), "local_start": local_start}
+        )
 
 
-def notes(state: TierState) -> list[str]:
-    """A sentence for each partition of which something was dropped."""
-    found = ((view.name, note(state, part)) for part, view in state.views.items())
-    return [f"{name}: {said}" for name, said in found if said is not None]
+def notes(context: TierState) -> list[str]:
+    found = ((view.name, note(context, part)) for part, view in context.views.items())
+    return [f"{name}: {text}" for name, text in found if text is not None]
 
 
-def note(state: TierState, part: PartitionId) -> str | None:
-    """What was dropped of *part* and is not below log start yet, in words."""
-    view = state.views.get(part)
+def note(context: TierState, part: PartitionId) -> str | None:
+    """Return a status line about the partition's dropped offsets that are not yet below the log start offset."""
+    view = context.views.get(part)
     log_start = 0 if view is None else view.log_start
-    gaps = [gap for gap in state.catalog.dropped.of(part) if gap.stop > log_start]
+    gaps = [gap for gap in context.catalog.dropped.of(part) if gap.stop > log_start]
     spans = ", ".join(f"{gap.start} to {gap.stop - 1}" for gap in gaps)
-    return f"offsets {spans} were dropped before they were copied, as {WHO} asks for" if gaps else None
+    return f"offsets {spans} were dropped before upload because of {WHO}" if gaps else None

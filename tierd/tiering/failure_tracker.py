@@ -1,4 +1,4 @@
-"""The tierer's record of archiving failures (`remote.failures`)."""
+"""Tracks the failing operations that `tierd status`, `/health` and the metrics report."""
 
 from collections.abc import Callable, Container, Hashable, Iterable
 from dataclasses import dataclass

@@ -1,8 +1,9 @@
-"""Takes what the bucket holds into rows of the catalog: from LIST, manifests and head entries. Blocking."""
+"""Builds catalog rows for remote segments from object listings, manifests and head entries. Blocking."""
 
 import logging
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
+from itertools import accumulate, pairwise
 
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
@@ -24,7 +25,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class Found:
-    """The objects of one stem, as a LIST shows them."""
+    """The listed objects of one segment."""
 
     name: SegmentName
     objects: dict[ObjectKind, ObjectInfo] = field(default_factory=dict)
@@ -35,12 +36,13 @@ class Found:
 
     @property
     def committed(self) -> bool:
-        """The manifest is the commit point; the two others must be there with it."""
+        """Whether the manifest, which is the commit point, and both data objects exist."""
         return len(self.objects) == len(ObjectKind)
 
 
 def list_segments(store: ObjectStore, keys: Keys, folder: str, start_after: str | None = None) -> list[Found]:
-    """Every stem below *folder* (a topic's or a partition's), whole or not, by partition and base."""
+    """List the segments under a topic or partition *folder*, including incomplete ones, by partition and base
+    offset."""
     found: dict[SegmentName, Found] = {}
     for info in store.list(folder, start_after=start_after):
         key = keys.parse(info.key)
@@ -49,15 +51,17 @@ def list_segments(store: ObjectStore, keys: Keys, folder: str, start_after: str 
     return [found[name] for name in sorted(found)]
 
 
-def row_of(store: ObjectStore, keys: Keys, found: Found, named: Mapping[Uuid, HeadEntry]) -> CatalogSegment | None:
-    """The row of a committed stem: from the head's entry when it names the segment, else from its manifest (one GET).
+def row_of(
+    store: ObjectStore, keys: Keys, found: Found, head_entries: Mapping[Uuid, HeadEntry]
+) -> CatalogSegment | None:
+    """Build the row of a committed segment from its head entry, or else from its manifest with one GET.
 
-    None, and a line in the log, when the objects do not fit together: such a segment is a gap, never half a segment.
+    Return None if the objects are incomplete or inconsistent. Such a segment is a gap and is never served in part.
     """
     if not found.committed:
         return None
     log_info, indexes = found.objects[ObjectKind.LOG], found.objects[ObjectKind.INDEXES]
-    entry = named.get(found.name.segment_id)
+    entry = head_entries.get(found.name.segment_id)
     stem = keys.stem(found.name)
     if entry is not None and _log_bytes(entry) == log_info.size and sum(entry.index_sizes) == indexes.size:
         manifest_bytes = found.objects[ObjectKind.MANIFEST].size
@@ -70,13 +74,13 @@ def _log_bytes(entry: HeadEntry) -> int:
 
 
 def named_row(keys: Keys, name: SegmentName, entry: HeadEntry) -> CatalogSegment:
-    """The row of what only a head's entry tells: a range without records, or a segment that is not whole any more."""
+    """Build a row from a head entry alone, for an empty range or a segment that has lost an object."""
     nothing = ObjectInfo(key="", size=0, etag="", modified_ms=0)
     return _from_entry(name, keys.stem(name), entry, nothing, replace(nothing, size=sum(entry.index_sizes)), 0)
 
 
 def committed_row(store: ObjectStore, name: SegmentName, stem: str) -> CatalogSegment | None:
-    """The row of one segment, asked for object by object; None when its manifest or its data is not there."""
+    """Build one segment's row without a listing. Return None if any of its objects is missing."""
     try:
         log_info, indexes = store.head(stem + ObjectKind.LOG), store.head(stem + ObjectKind.INDEXES)
         return _from_manifest(store, name, stem, log_info, indexes)
@@ -93,7 +97,7 @@ def _from_manifest(
         info, raw = store.get_with_info(key)
         manifest = parse_manifest(raw, key)
         if not _fits(manifest, name, log_info, indexes):
-            raise CorruptFile(key, 0, "the manifest and its objects disagree")
+            raise CorruptFile(key, 0, "the manifest does not match the segment's objects")
         return info, raw, manifest
 
     try:
@@ -101,7 +105,7 @@ def _from_manifest(
     except NotFound:
         return None
     except CorruptFile as error:
-        log.error("a segment counts as missing: %s", error)
+        log.error("treating a segment with a corrupt manifest as missing: %s", error)
         return None
     extras = from_metadata(info.metadata)
     entry = HeadEntry(
@@ -131,7 +135,7 @@ def _fits(manifest: Manifest, name: SegmentName, log_info: ObjectInfo, indexes: 
 
 
 def _append_ms(extras: SegmentExtras, manifest: Manifest) -> int:
-    """Append time, or where nobody kept it the time of the copy: later, so that it deletes nothing too early."""
+    """Return the append time if recorded, or else the upload time, which is later and so never expires data early."""
     return manifest.written_ms if extras.append_ms is None else extras.append_ms
 
 
@@ -171,12 +175,8 @@ def _from_entry(
 
 
 def layout_of(sizes: Iterable[int]) -> IndexLayout:
-    """Where the parts of `.indexes` lie, from their sizes in order (four or five; none of an empty range)."""
-    ranges: list[ByteRange] = []
-    position = 0
-    for size in sizes:
-        ranges.append(ByteRange(position, position + size))
-        position += size
+    """Compute the byte ranges in `.indexes` from the four or five index sizes. An empty segment has no sizes."""
+    ranges = [ByteRange(start, stop) for start, stop in pairwise(accumulate(sizes, initial=0))]
     if not ranges:
         return NO_LAYOUT
     return IndexLayout(
@@ -189,7 +189,6 @@ def layout_of(sizes: Iterable[int]) -> IndexLayout:
 
 
 def entry_of(segment: CatalogSegment) -> HeadEntry:
-    """What the head says of a committed segment."""
     remote = segment.remote
     sizes = tuple(part.length for part in remote.layout.parts()) if remote.size_bytes else ()
     return HeadEntry(

@@ -1,9 +1,9 @@
-"""The life of a remote segment, as a table: Kafka's. All transitions lie here.
+"""The states of a remote segment and their transitions, as in Kafka's RemoteLogSegmentState.
 
     COPY_STARTED -> COPY_FINISHED -> DELETE_STARTED -> DELETE_FINISHED
          `------------------------------^
 
-Readable in COPY_FINISHED alone. DELETE_FINISHED is the row's absence in the catalog.
+A segment is readable only in COPY_FINISHED. The catalog represents DELETE_FINISHED by removing the row.
 """
 
 from enum import IntEnum
@@ -12,7 +12,7 @@ from tierd.base.errors import TierdError
 
 
 class CopyState(IntEnum):
-    """Stored in the catalog and numbered as Kafka numbers them: do not change."""
+    """The values are Kafka's and are stored in the catalog. Do not change them."""
 
     COPY_STARTED = 0
     COPY_FINISHED = 1
@@ -29,19 +29,13 @@ NEXT: dict[CopyState, frozenset[CopyState]] = {
 
 
 class IllegalTransition(TierdError):
-    """A step that the life of a segment does not know; a bug of ours, and the catalog stays as it was."""
-
-    def __init__(self, what: str, old: CopyState, new: CopyState) -> None:
-        super().__init__(f"{what}: {old.name} cannot become {new.name}")
-        self.old = old
-        self.new = new
+    """Indicates a bug in tierd. The catalog is left unchanged."""
 
 
 def may_become(old: CopyState, new: CopyState) -> bool:
-    return new is old or new in NEXT[old]  # repeating a step is a retry, not a fault
+    return new is old or new in NEXT[old]  # a retry may repeat a transition
 
 
-def check(what: str, old: CopyState, new: CopyState) -> None:
-    """Raise IllegalTransition unless *old* may become *new*."""
+def check(segment: str, old: CopyState, new: CopyState) -> None:
     if not may_become(old, new):
-        raise IllegalTransition(what, old, new)
+        raise IllegalTransition(f"{segment}: illegal state transition from {old.name} to {new.name}")

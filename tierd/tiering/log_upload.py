@@ -1,7 +1,4 @@
-"""Sends a segment's `.log`: reads it part by part and checks every batch on the way. Blocking; see `copier`.
-
-A part is read and checked while the two before it are on their way, in memory that is used again.
-"""
+"""Streams a segment file into its `.log` object."""
 
 import os
 from dataclasses import dataclass
@@ -16,75 +13,74 @@ from tierd.tiering.storing import Storing
 from tierd.tiering.walk import SegmentWalker
 
 STEP_BYTES = 1024 * 1024
-"""Read and checked at a time: small enough to stay in the processor's cache for both sums."""
+"""Bytes read at a time. They stay in the CPU cache for both the batch CRCs and the object CRC."""
 
 
 @dataclass(slots=True)
 class LogReading:
-    """A closed segment's file, read from its start to its end. For one thread."""
+    """Reads a closed segment sequentially and validates its batches. Not thread-safe."""
 
     path: Path
     size_bytes: int
     walker: SegmentWalker
-    """Checks the batches as they pass by."""
 
     def read(self, fd: int, into: memoryview, position: int) -> int:
-        """Fill *into* and check the batches; gives its CRC-32C. Raises CorruptFile."""
+        """Fill *into*, validate its batches and return its CRC-32C. Raises CorruptFile."""
         crc = 0
-        for at in range(0, len(into), STEP_BYTES):
-            step = into[at : at + STEP_BYTES]
-            got = os.preadv(fd, [step], position + at)
-            if got != len(step):
-                raise CorruptFile(str(self.path), position + at + got, "the file ends early")
+        for start in range(0, len(into), STEP_BYTES):
+            step = into[start : start + STEP_BYTES]
+            read_bytes = os.preadv(fd, [step], position + start)
+            if read_bytes != len(step):
+                raise CorruptFile(str(self.path), position + start + read_bytes, "unexpected end of file")
             self.walker.feed(step)
             crc = crc32c(step, crc)
         return crc
 
 
-def send_log(fd: int, reading: LogReading, upload: ObjectUpload, storing: Storing) -> ChunkIndex:
-    """Read everything, send what fits; the rest is on its way when *upload* is finished. Raises CorruptFile."""
-    if storing.transform.nothing:
-        return _send_plain(fd, reading, upload)
-    return _send_chunks(fd, reading, upload, storing)
+def send_log(fd: int, reader: LogReading, upload: ObjectUpload, encoding: Storing) -> ChunkIndex:
+    """Read the whole file into *upload*, which the caller then finishes. Raises CorruptFile."""
+    if encoding.transform.nothing:
+        return _send_plain(fd, reader, upload)
+    return _send_chunks(fd, reader, upload, encoding)
 
 
-def _send_plain(fd: int, reading: LogReading, upload: ObjectUpload) -> ChunkIndex:
+def _send_plain(fd: int, reader: LogReading, upload: ObjectUpload) -> ChunkIndex:
     part_bytes = upload.buffers.part_bytes
-    if reading.size_bytes > part_bytes:
+    if reader.size_bytes > part_bytes:
         upload.begin()
-    for position in range(0, reading.size_bytes, part_bytes):
+    for position in range(0, reader.size_bytes, part_bytes):
         upload.check_going()
         buffer = upload.buffers.take()
-        length = min(part_bytes, reading.size_bytes - position)
-        upload.part(buffer, length, reading.read(fd, buffer[:length], position))
-    reading.walker.finish()
+        length = min(part_bytes, reader.size_bytes - position)
+        upload.part(buffer, length, reader.read(fd, buffer[:length], position))
+    reader.walker.finish()
     upload.close()
-    return plain_chunks(reading.size_bytes)
+    return plain_chunks(reader.size_bytes)
 
 
-def _send_chunks(fd: int, reading: LogReading, upload: ObjectUpload, storing: Storing) -> ChunkIndex:
-    """The parts of the object are filled with one transformed chunk after another, whatever their ends."""
-    size_bytes, chunk_bytes = reading.size_bytes, storing.chunk_bytes
+def _send_chunks(fd: int, reader: LogReading, upload: ObjectUpload, encoding: Storing) -> ChunkIndex:
+    """Compress or encrypt chunk by chunk. Chunk boundaries are independent of part boundaries."""
+    size_bytes, chunk_bytes = reader.size_bytes, encoding.chunk_bytes
     chunk = memoryview(bytearray(min(chunk_bytes, size_bytes)))
-    filling = _Filling(upload)
+    writer = _PartWriter(upload)
     sizes = []
     for position in range(0, size_bytes, chunk_bytes):
         upload.check_going()
         piece = chunk[: size_bytes - position]
-        reading.read(fd, piece, position)
-        stored = storing.transform.store(piece)
+        reader.read(fd, piece, position)
+        stored = encoding.transform.store(piece)
         sizes.append(len(stored))
-        filling.add(memoryview(stored))
-    reading.walker.finish()
-    filling.end()
+        writer.add(memoryview(stored))
+    reader.walker.finish()
+    writer.flush()
     upload.close()
-    if storing.transform.compressed:
+    if encoding.transform.compressed:
         return variable_chunks(size_bytes, chunk_bytes, tuple(sizes))
     return sealed_chunks(size_bytes, chunk_bytes, SEAL_BYTES)
 
 
-class _Filling:
-    """Cuts what comes into the parts of an object."""
+class _PartWriter:
+    """Splits a byte stream into upload parts."""
 
     def __init__(self, upload: ObjectUpload) -> None:
         self._upload = upload
@@ -101,10 +97,9 @@ class _Filling:
             self._filled += len(fits)
             data = data[len(fits) :]
             if self._filled == self._part_bytes:
-                self.end()
+                self.flush()
 
-    def end(self) -> None:
-        """What is left is the last part."""
+    def flush(self) -> None:
         if self._buffer is not None:
             buffer, length = self._buffer, self._filled
             self._buffer, self._filled = None, 0

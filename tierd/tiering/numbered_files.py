@@ -1,7 +1,6 @@
-"""Files of a series in the bucket (what groups have committed, access rules): written as the broker hands them over,
-thinned out, and read back. Blocking.
+"""Writes, prunes and reads the backups of committed group offsets and of ACLs and quotas. Blocking.
 
-Kept are the newest few and one of each of the last hours, by the bucket's clock.
+Each series keeps its newest files, plus one file for each recent hour by the bucket's clock.
 """
 
 import logging
@@ -22,22 +21,20 @@ log = logging.getLogger(__name__)
 
 NEWEST, HOURS = 10, 48
 _HOUR_MS = 3_600_000
-_AT_A_TIME = 20
-"""So many more than are kept, and the others are deleted."""
+_PRUNE_BATCH = 20
+"""Obsolete files are deleted once there are this many."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class Written:
-    """A file, by age."""
+    """Ordered from oldest to newest."""
 
     epoch: int
     sequence: int
     written_ms: int
-    """By the bucket's clock."""
 
 
 def superfluous(files: Iterable[Written], now_ms: int) -> list[Written]:
-    """Neither among the newest nor the last one of an hour that is kept."""
     newest_first = sorted(files, reverse=True)
     kept, hours = set(newest_first[:NEWEST]), set[int]()
     for file in newest_first:
@@ -49,7 +46,7 @@ def superfluous(files: Iterable[Written], now_ms: int) -> list[Written]:
 
 
 class NumberedFiles:
-    """One caller at a time."""
+    """Writes one series of backups. Not thread-safe."""
 
     def __init__(self, bucket: Bucket, series: Series, now_ms: Callable[[], int]) -> None:
         self._bucket = bucket
@@ -60,9 +57,13 @@ class NumberedFiles:
         """Why the last attempt to delete old files failed; None if it succeeded."""
 
     def keep(self, raw: bytes, epoch: int) -> None:
-        """Write the next file of the run with *epoch*, and delete what is too many. The caller has just asked whose
-        the bucket is. Raises PreconditionFailed, RemoteUnavailable."""
-        known = self._listed()
+        """Write the next file of *epoch* and prune old ones. The caller must have just verified ownership.
+
+        Raises PreconditionFailed, RemoteUnavailable.
+        """
+        if self._known is None:
+            self._known = list_files(self._bucket, self._series)
+        known = self._known
         sequence = max((file.sequence for file in known if file.epoch == epoch), default=-1) + 1
         key = self._bucket.keys.numbered(self._series, epoch, sequence)
         try:
@@ -71,31 +72,30 @@ class NumberedFiles:
             self._known = None  # the write may have taken effect, so list again before reusing this sequence number
             raise
         known.append(Written(epoch, sequence, self._now_ms()))
-        gone = superfluous(known, self._now_ms())
-        if len(gone) >= _AT_A_TIME:
+        obsolete = superfluous(known, self._now_ms())
+        if len(obsolete) >= _PRUNE_BATCH:
             try:
-                self._delete(gone)
+                self._delete(obsolete)
             except BUCKET_ERRORS as error:  # the new file is stored; the next write retries the delete
-                log.warning("cannot delete old files: %s", error, extra={"of": self._series})
+                log.warning("cannot delete old backups: %s", error, extra={"of": self._series})
                 self.delete_error = error
             else:
                 self.delete_error = None
 
-    def _listed(self) -> list[Written]:
-        if self._known is None:
-            self._known = list_files(self._bucket, self._series)
-        return self._known
-
-    def _delete(self, gone: Sequence[Written]) -> None:
-        keys = [self._bucket.keys.numbered(self._series, file.epoch, file.sequence) for file in gone]
+    def _delete(self, obsolete: Sequence[Written]) -> None:
+        keys = [self._bucket.keys.numbered(self._series, file.epoch, file.sequence) for file in obsolete]
         refused = [outcome for outcome in self._bucket.store.delete(keys) if outcome.refused is not None]
         if refused:
-            log.warning("old files stay: %s", refused[0].refused, extra={"of": self._series, "files": len(refused)})
-        self._known = [file for file in self._known or () if file not in gone]
+            log.warning(
+                "the bucket refused to delete old backups: %s",
+                refused[0].refused,
+                extra={"of": self._series, "files": len(refused)},
+            )
+        self._known = [file for file in self._known or () if file not in obsolete]
 
 
 def list_files(bucket: Bucket, series: Series) -> list[Written]:
-    """All that are there, the oldest first."""
+    """List the files of a series, oldest first."""
     listed = ((bucket.keys.parse(info.key), info) for info in bucket.store.list(bucket.keys.numbered_folder(series)))
     return sorted(
         Written(key.epoch, key.sequence, info.modified_ms) for key, info in listed if type(key) is NumberedKey
@@ -103,7 +103,7 @@ def list_files(bucket: Bucket, series: Series) -> list[Written]:
 
 
 def newest_groups(bucket: Bucket) -> bytes | None:
-    """The newest file that is whole; None when there is none. Raises NewerFormat, RemoteUnavailable."""
+    """Return the newest valid backup of group offsets, or None. Raises NewerFormat, RemoteUnavailable."""
     for file in reversed(list_files(bucket, Series.GROUPS)):
         key = bucket.keys.numbered(Series.GROUPS, file.epoch, file.sequence)
         try:
@@ -114,15 +114,17 @@ def newest_groups(bucket: Bucket) -> bytes | None:
         except NewerFormat:
             raise
         except CorruptFile as error:
-            log.error("a group file does not parse, an older one is taken: %s", error)
+            log.error("a backup of group offsets is corrupt; trying an older one: %s", error)
         else:
             return raw
     return None
 
 
 def newest_access(bucket: Bucket) -> bytes | None:
-    """The newest file of access rules; None when there is none. An older one never takes its place: it may allow what
-    is forbidden since. Raises CorruptFile, NewerFormat, RemoteUnavailable."""
+    """Return the newest backup of ACLs and quotas, or None. Raises CorruptFile, NewerFormat, RemoteUnavailable.
+
+    There is no fallback to an older backup, which could grant access that has since been revoked.
+    """
     files = list_files(bucket, Series.ACCESS)
     if not files:
         return None

@@ -1,7 +1,7 @@
-"""Which versions of a versioned bucket nobody needs any more. Pure but for `purge`.
+"""Finds and purges noncurrent object versions in a versioned bucket.
 
-A delete there leaves the version and a marker, an overwrite the version. What tierd itself deleted or replaced goes,
-on request; what somebody else has deleted stays: the version may be the only copy of these offsets.
+Versions that tierd itself deleted or replaced are purged on request. Versions that another client deleted are kept,
+because they may be the only copy of their offsets.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -16,13 +16,12 @@ from tierd.tiering.orphans import NOTHING, Guard, Holdings, is_probe
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OldVersions:
-    """What of one key is not current."""
+    """The noncurrent versions of one key."""
 
     key: str
     versions: tuple[str, ...]
-    """Their ids; not the marker's."""
     markers: tuple[str, ...]
-    """Left by deletes; they go after the versions, or what was deleted would be there again."""
+    """Delete markers. They are removed last, because removing them first would make an old version current again."""
     bytes: int
     why: str
     goes: bool
@@ -37,22 +36,30 @@ class _Verdict:
 def old_versions(
     keys: Keys, groups: Iterable[Sequence[Version]], holdings: Mapping[PartitionId, Holdings], guard: Guard
 ) -> list[OldVersions]:
-    """What is not current of each key's versions (newest first); *holdings* knows every partition that they are of."""
+    """Classify each key's versions, given newest first. *holdings* must cover all partitions of these keys."""
     found = []
     for versions in groups:
         key, current = keys.parse(versions[0].key), versions[0]
-        gone = current.marker
-        old = [one for at, one in enumerate(versions) if (at or gone) and _is_old(versions, at, guard)]
+        is_deleted = current.marker
+        old = [
+            version
+            for index, version in enumerate(versions)
+            if (index or is_deleted) and _is_old(versions, index, guard)
+        ]
         if not old:
             continue
-        verdict = _deleted(keys, current.key, key, holdings) if gone else _replaced(keys, current.key, key)
-        data = [one for one in old if not one.marker]
+        verdict = (
+            _classify_deleted(keys, current.key, key, holdings)
+            if is_deleted
+            else _classify_replaced(keys, current.key, key)
+        )
+        data = [version for version in old if not version.marker]
         found.append(
             OldVersions(
                 key=current.key,
-                versions=tuple(one.version_id for one in data),
-                markers=tuple(one.version_id for one in old if one.marker),
-                bytes=sum(one.size for one in data),
+                versions=tuple(version.version_id for version in data),
+                markers=tuple(version.version_id for version in old if version.marker),
+                bytes=sum(version.size for version in data),
                 why=verdict.why,
                 goes=verdict.goes,
             )
@@ -60,20 +67,20 @@ def old_versions(
     return found
 
 
-def _is_old(versions: Sequence[Version], at: int, guard: Guard) -> bool:
-    """Whether it has not been current for long enough: since the next newer one is there."""
-    return guard.old(versions[max(at - 1, 0)].modified_ms)
+def _is_old(versions: Sequence[Version], index: int, guard: Guard) -> bool:
+    """Return whether the version has been noncurrent for longer than the age guard."""
+    return guard.old(versions[max(index - 1, 0)].modified_ms)
 
 
-def _replaced(keys: Keys, name: str, key: Key | None) -> _Verdict:
+def _classify_replaced(keys: Keys, name: str, key: Key | None) -> _Verdict:
     if key is None and not is_probe(keys, name):
-        return _Verdict(False, "no key that tierd or Aiven's plugin makes")
+        return _Verdict(False, "not a key that tierd or Aiven's plugin creates")
     if isinstance(key, SegmentObject) and key.kind is not ObjectKind.MANIFEST:
-        return _Verdict(False, "a segment's object that was written twice: one of them may be damaged")
-    return _Verdict(True, "replaced by a newer one")
+        return _Verdict(False, "a segment object that was overwritten; either version may be corrupt")
+    return _Verdict(True, "replaced by a newer version")
 
 
-def _deleted(keys: Keys, name: str, key: Key | None, holdings: Mapping[PartitionId, Holdings]) -> _Verdict:
+def _classify_deleted(keys: Keys, name: str, key: Key | None, holdings: Mapping[PartitionId, Holdings]) -> _Verdict:
     ours = _Verdict(True, "deleted by tierd")
     if isinstance(key, PageKey | NumberedKey) or is_probe(keys, name):
         return ours
@@ -81,27 +88,27 @@ def _deleted(keys: Keys, name: str, key: Key | None, holdings: Mapping[Partition
         known = holdings.get(PartitionId(key.topic_id, key.partition), NOTHING)
         if known.deleted and not known.live:
             return _Verdict(True, "its topic is deleted")
-        return _Verdict(False, "somebody else has deleted a head")
+        return _Verdict(False, "a head that another client deleted")
     if not isinstance(key, SegmentObject):
-        return _Verdict(False, "somebody else has deleted it")
-    return _deleted_segment(key, holdings.get(PartitionId(key.name.topic_id, key.name.partition), NOTHING))
+        return _Verdict(False, "deleted by another client")
+    return _classify_deleted_segment(key, holdings.get(PartitionId(key.name.topic_id, key.name.partition), NOTHING))
 
 
-def _deleted_segment(key: SegmentObject, known: Holdings) -> _Verdict:
+def _classify_deleted_segment(key: SegmentObject, known: Holdings) -> _Verdict:
     if key.name.segment_id in known.rows:
-        return _Verdict(False, "somebody else has deleted an object of a segment that counts: put it back")
+        return _Verdict(False, "another client deleted this object of a live segment; restore this version")
     if known.deleted and not known.live:
         return _Verdict(True, "its topic is deleted")
     if known.needless(key.name.base):
         return _Verdict(True, "deleted by tierd")
-    return _Verdict(False, "nothing else is known to have its offsets")
+    return _Verdict(False, "may be the only copy of its offsets")
 
 
 def purge(store: VersionedStore, batch: Sequence[OldVersions]) -> dict[str, DeleteOutcome]:
-    """Delete for good; give the refusals by key. Raises RemoteUnavailable; repeating it is fine."""
-    going = [one for one in batch if one.goes]
-    outcomes = store.delete_versions([(one.key, version) for one in going for version in one.versions])
-    refused = {one.key: one for one in outcomes if one.refused is not None}
-    markers = [(one.key, marker) for one in going if one.key not in refused for marker in one.markers]
-    refused |= {one.key: one for one in store.delete_versions(markers) if one.refused is not None}
-    return refused
+    """Permanently delete the deletable versions and return the refusals by key. Idempotent. Raises
+    RemoteUnavailable."""
+    deletable = [old for old in batch if old.goes]
+    outcomes = store.delete_versions([(old.key, version) for old in deletable for version in old.versions])
+    refused = {outcome.key: outcome for outcome in outcomes if outcome.refused is not None}
+    markers = [(old.key, marker) for old in deletable if old.key not in refused for marker in old.markers]
+    return refused | {outcome.key: outcome for outcome in store.delete_versions(markers) if outcome.refused is not None}

@@ -1,7 +1,7 @@
-"""The start of a run at the bucket: whose it is, what it holds beyond the catalog, and our claim on it.
+"""Reconciles the catalog with the bucket at startup, before the claim is written (remote/LAYOUT.md, "One writer").
 
-Order (remote/LAYOUT.md, "One writer"): archive id -> claims -> one LIST of every partition's folder -> unsettled
-copies -> claim PUT. All of it blocks; `claiming` drives it from the loop and knows what a silent bucket means.
+The steps are: check the archive id, read the claims, list every partition's folder, and resolve interrupted uploads.
+Everything here blocks; `ClaimAcquirer` runs it in a thread and handles an unreachable bucket.
 """
 
 import heapq
@@ -45,7 +45,7 @@ Result = TypeVar("Result")
 _THREADS = 8
 _OFFERED = "archive_offered"
 _LATEST_HEADS = 8
-"""So many are looked at: several may have the same time, and servers of one bucket not quite the same clock."""
+"""The number of newest heads to read. Timestamps can be equal, and the clocks of a bucket's servers differ slightly."""
 
 
 class ArchiveMissing(WrongBucket):
@@ -54,7 +54,7 @@ class ArchiveMissing(WrongBucket):
 
 @dataclass(slots=True)
 class Pulse:
-    """When the bucket last answered; written by threads, read by the loop."""
+    """Measures the time since the bucket last responded. Threads reset it and the event loop reads it."""
 
     clock: Clock
     answered_ms: int = field(init=False)
@@ -72,21 +72,20 @@ class Pulse:
 
 @dataclass(frozen=True, slots=True)
 class Surveyed:
-    """What the bucket says about its owners, and segments that lost against others (to be deleted once we own it)."""
-
     claims: tuple[OwnerClaim, ...]
-    losers: tuple[CatalogSegment, ...]
+    losers: tuple[CatalogSegment, ...]  # to be deleted once the claim is held
     outside: tuple[PartitionId, ...] = ()
-    """Partitions whose local log has left the bucket's history; what it holds is given up for what the bucket has."""
+    """Partitions whose local log diverges from the bucket. A takeover discards the local records."""
     newer: tuple[TopicState, ...] = ()
-    """Topics whose settings are newer in the bucket than in the registry: that one comes from a backup, or is new."""
+    """Topics whose settings are newer in the bucket than in the registry, which is new or was restored from a
+    backup."""
     faulty: tuple[Faulty, ...] = ()
     rotten: Mapping[PartitionId, str] = field(default_factory=dict)
-    """Partitions whose head does not parse, and why: the manifests alone said what the bucket has of them."""
+    """The parse error of each corrupt head. These partitions were loaded from their manifests alone."""
 
     @property
     def claimed_ms(self) -> int | None:
-        """The latest time of a claim, by its holder's clock."""
+        """The time of the latest claim, by its holder's clock."""
         return max((claim.claimed_ms for claim in self.claims), default=None)
 
     @property
@@ -96,7 +95,7 @@ class Surveyed:
 
 @dataclass(slots=True)
 class Survey:
-    """One look at the bucket. The catalog takes in what it finds; repeating it is fine."""
+    """Loads what the bucket contains into the catalog. Idempotent."""
 
     bucket: Bucket
     catalog: Catalog
@@ -104,19 +103,19 @@ class Survey:
     pulse: Pulse
     settle_ms: int
     on_part: Callable[[int, int], None] = lambda done, total: None
-    """Told of a look at the whole bucket: partitions done, of how many."""
-    _rotten: dict[PartitionId, str] = field(default_factory=dict)
+    """During a full load, receives the number of finished partitions and the total."""
+    _corrupt_heads: dict[PartitionId, str] = field(default_factory=dict)
 
     def everything(self, archive_id: Uuid | None) -> None:
-        """Take in all that lies there, whoever owns it. Raises WrongBucket when it is not that archive."""
+        """Load the whole bucket, regardless of its owner. Raise WrongBucket if it holds another archive."""
         check_archive(read_archive(self.bucket.store, self.bucket.keys), archive_id, self.bucket.url)
         if archive_id is not None:
             self.catalog.put(ARCHIVE, str(archive_id))
-        self._take_topics()
-        self._take_all(self._claims())
+        self._load_topics()
+        self._load_all_segments(self._read_claims())
 
     def run(self, request: OpenRequest) -> Surveyed:
-        """Raises StartRefused (wrong bucket, foreign claim, an archive that is not ours) or RemoteUnavailable."""
+        """Raise StartRefused if the bucket has another owner or holds another archive. Raises RemoteUnavailable."""
         found = read_archive(self.bucket.store, self.bucket.keys)
         self.pulse.beat()
         known = self.catalog.get(ARCHIVE)
@@ -126,78 +125,78 @@ class Survey:
             if found is None:
                 raise ArchiveMissing(str(error)) from error
             raise
-        claims = self._claims()
+        claims = self._read_claims()
         newest = claims[-1] if claims else None
         check_owner(self.bucket, newest, request, self._server_ms)
         if known is None:
-            self._take_archive(found, request)
-        newer = self._take_topics(request.topics if request.claimed is None else (), request.registry_epoch)
-        self._rotten = {}
-        parts = self._take_in(request, claims)
+            self._load_archive_id(found, request)
+        newer = self._load_topics(request.topics if request.claimed is None else (), request.registry_epoch)
+        self._corrupt_heads = {}
+        parts = self._load_partitions(request, claims)
         try_keys(self.catalog, self.bucket)
-        losers = tuple(row for part in parts for row in part.losers)
-        self._settle_started({row.remote.segment_id for row in losers})
-        outside = () if request.claimed is not None else self._outside(request)
-        faulty = tuple(one for part in parts for one in part.faulty)
-        return Surveyed(tuple(claims), losers, outside, newer, faulty, self._rotten)
+        superseded = tuple(row for part in parts for row in part.losers)
+        self._resolve_interrupted({row.remote.segment_id for row in superseded})
+        diverged = () if request.claimed is not None else self._check_divergence(request)
+        faulty = tuple(segment for part in parts for segment in part.faulty)
+        return Surveyed(tuple(claims), superseded, diverged, newer, faulty, self._corrupt_heads)
 
-    def _outside(self, request: OpenRequest) -> tuple[PartitionId, ...]:
+    def _check_divergence(self, request: OpenRequest) -> tuple[PartitionId, ...]:
         found = outside(self.catalog, request.views)
         names = {view.id: f"{view.name} from offset {found[view.id]}" for view in request.views if view.id in found}
         if found and request.only_copies:
             raise StartRefused(
-                f"{self.bucket.url} has other records than these directories: {', '.join(names.values())}. No log can"
-                " have both: import them under another prefix (--remote), with another --state"
+                f"{self.bucket.url} has different records than these directories at the same offsets: "
+                f"{', '.join(names.values())}. Import them under another prefix (--remote), with another --state"
             )
         if found and not request.recover:
             raise StartRefused(
-                f"{self.bucket.url} has other records than this disk: {', '.join(names.values())}."
-                " A run that never got the bucket has written here; both were acknowledged, and no log can have both."
-                " `tierd serve --take-over` goes on with what the bucket has and sets the local files aside"
+                f"{self.bucket.url} has different records than the local log at the same offsets: "
+                f"{', '.join(names.values())}. A run that never claimed the bucket accepted these writes, and only "
+                "one version can be kept. `tierd serve --take-over` keeps the bucket's records and quarantines the "
+                "local files"
             )
         for name in names.values():
-            log.warning("local records that the bucket does not know are set aside", extra={"partition": name})
+            log.warning("quarantining local records that diverge from the bucket", extra={"partition": name})
         return tuple(found)
 
-    # --- whose bucket ------------------------------------------------------------------------------------------------
-    def _take_archive(self, found: Archive | None, request: OpenRequest) -> None:
-        """A new state directory: make the bucket's archive id, or take the one that is there."""
+    # --- archive and claims-------------------------------------------------------------------------------------------
+    def _load_archive_id(self, found: Archive | None, request: OpenRequest) -> None:
+        """For a new catalog: adopt the bucket's archive id, or create one."""
         offered = self.catalog.get(_OFFERED)
-        known = request.archive_id is not None  # and it is that one: only the catalog was lost
+        known = request.archive_id is not None  # the registry's id has matched; only the catalog was lost
         if not known and (found is None or str(found.archive_id) != offered):
             check_empty(self.bucket, found, request)
         if found is None:
-            found = self._create(offered)
+            found = self._create_archive(offered)
         self.catalog.put(ARCHIVE, str(found.archive_id))
 
-    def _create(self, offered: str | None) -> Archive:
-        """The id is noted before it is sent, so that a crash in between does not make our own archive foreign."""
+    def _create_archive(self, offered: str | None) -> Archive:
+        """Save the id before writing it, so that the archive is still recognized as ours after a crash in between."""
         offer = Uuid(os.urandom(16)) if offered is None else Uuid.parse(offered)
         self.catalog.put(_OFFERED, str(offer))
         return create_archive(
             self.bucket.store, self.bucket.keys, Archive(archive_id=offer, created_ms=self.clock.now_ms())
         )
 
-    def _claims(self) -> list[OwnerClaim]:
+    def _read_claims(self) -> list[OwnerClaim]:
         epochs = owner.claimed_epochs(self.bucket.store, self.bucket.keys)
         self.pulse.beat()
-        claims = self._all(lambda epoch: owner.read_claim(self.bucket.store, self.bucket.keys, epoch), epochs)
+        claims = self._map_parallel(lambda epoch: owner.read_claim(self.bucket.store, self.bucket.keys, epoch), epochs)
         return [claim for claim in claims if claim is not None]
 
-    # --- what it holds -----------------------------------------------------------------------------------------------
-    def _take_in(self, request: OpenRequest, claims: list[OwnerClaim]) -> list[Sorted]:
+    # --- topics and segments-----------------------------------------------------------------------------------------
+    def _load_partitions(self, request: OpenRequest, claims: list[OwnerClaim]) -> list[Sorted]:
         tiered = [view for view in request.views if view.settings.remote_storage_enable]
-        if self._wrote_last(claims, request):
-            parts = self._take_newer(claims, {view.id: view.name.topic for view in tiered})
+        if self._is_last_writer(claims, request):
+            parts = self._load_new_segments(claims, {view.id: view.name.topic for view in tiered})
         else:
-            parts = self._take_all(claims)
-        # Not before the look is over: a row says that the catalog knows how far the bucket is.
+            parts = self._load_all_segments(claims)
+        # This must come last, because a partition's row implies that its remote end offset is known.
         self.catalog.know_all((view.id, view.name.topic, view.settings.tierd_delete_delay_ms) for view in tiered)
         return parts
 
-    def _wrote_last(self, claims: list[OwnerClaim], request: OpenRequest) -> bool:
-        """Whether nobody has written to the bucket since this catalog did: not when it is a copy or from a backup,
-        and the run that it tells of went on."""
+    def _is_last_writer(self, claims: list[OwnerClaim], request: OpenRequest) -> bool:
+        """Return whether this catalog made the bucket's latest writes. That is not so for a stale copy or backup."""
         held, newest = self.catalog.get(HELD_EPOCH), claims[-1] if claims else None
         if held is None or newest is None or newest.epoch != int(held):
             return False
@@ -207,10 +206,10 @@ class Survey:
         latest = heapq.nlargest(_LATEST_HEADS, heads, key=lambda info: info.modified_ms)
         self.pulse.beat()
         written_ms = int(self.catalog.get(HEADS_MS) or 0)
-        return all(self._all(lambda info: self._is_known(info.key, written_ms), latest))
+        return all(self._map_parallel(lambda info: self._is_head_known(info.key, written_ms), latest))
 
-    def _is_known(self, key: str, written_ms: int) -> bool:
-        """Whether the catalog was there when the head at *key* was written. One that is no good may say anything."""
+    def _is_head_known(self, key: str, written_ms: int) -> bool:
+        """Return whether the head at *key* is no newer than this catalog. A corrupt head is assumed to be newer."""
         parsed, store = self.bucket.keys.parse(key), self.bucket.store
         if not isinstance(parsed, HeadKey):
             return True
@@ -220,13 +219,13 @@ class Survey:
             return False
         return stored is None or stored.head.updated_ms <= written_ms
 
-    def _take_topics(
+    def _load_topics(
         self, topics: Iterable[TopicState] = (), registry_epoch: int | None = None
     ) -> tuple[TopicState, ...]:
-        """Every topic file; of the *topics* that are known here, the ones that were written later than the registry."""
-        told = {topic.topic_id: topic for topic in topics}
+        """Load all topic files. Return those of *topics* whose settings are newer in the bucket."""
+        registered = {topic.topic_id: topic for topic in topics}
         newer = []
-        for file in self._all(self._topic_file, list_topic_keys(self.bucket.store, self.bucket.keys)):
+        for file in self._map_parallel(self._read_topic_file, list_topic_keys(self.bucket.store, self.bucket.keys)):
             if file is None:
                 continue
             topic = TopicState(
@@ -239,43 +238,47 @@ class Survey:
                 adopted=file.adopted,
             )
             self.catalog.take_topic(topic)
-            here = told.get(topic.topic_id)
-            if here is not None and self._is_newer(topic, file.epoch, here, registry_epoch):
-                adopted = here.adopted if topic.adopted is None else topic.adopted
-                newer.append(replace(here, config=topic.config, adopted=adopted))
+            local = registered.get(topic.topic_id)
+            if local is not None and self._is_newer(topic, file.epoch, local, registry_epoch):
+                adopted = local.adopted if topic.adopted is None else topic.adopted
+                newer.append(replace(local, config=topic.config, adopted=adopted))
         return tuple(newer)
 
-    def _topic_file(self, key: TopicFileKey) -> TopicFile | None:
-        """None when it was swept meanwhile, or does not parse: one such file is no reason to serve no topic at all."""
+    def _read_topic_file(self, key: TopicFileKey) -> TopicFile | None:
+        """Return None if the file was deleted meanwhile or is corrupt. One bad file must not prevent startup."""
         try:
             return read_topic(self.bucket.store, self.bucket.keys, key.topic, key.topic_id)
         except CorruptFile as error:
-            log.error("a topic file does not parse, what the registry says counts: %s", error)
+            log.error("a topic file is corrupt; using the registry's settings: %s", error)
             if not isinstance(error, NewerFormat):
                 self.catalog.touch_topic(key.topic_id)
             return None
 
-    def _is_newer(self, there: TopicState, epoch: int, here: TopicState, registry_epoch: int | None) -> bool:
-        """A later run than the registry's last one wrote it; or the same one did, but nothing of ours is on its way."""
-        known = self.catalog.topic(here.topic_id)
-        made_here = registry_epoch is None and (here.adopted, there.adopted) == (True, False)  # its registry was lost
-        same = there.config == here.config and not made_here
-        if here.deleted_ms is not None or there.deleted_ms is not None or same or known is None:
+    def _is_newer(self, remote: TopicState, epoch: int, local: TopicState, registry_epoch: int | None) -> bool:
+        """Return whether *remote* differs and is from a later run than the registry's, or no local change is
+        pending."""
+        known = self.catalog.topic(local.topic_id)
+        readopted = registry_epoch is None and (local.adopted, remote.adopted) == (True, False)  # registry was lost
+        same = remote.config == local.config and not readopted
+        if local.deleted_ms is not None or remote.deleted_ms is not None or same or known is None:
             return False
-        now, dirty = known
-        if now.config != here.config:  # a client has changed them since this run began
+        current, dirty = known
+        if current.config != local.config:  # a client changed them during this run
             return False
         return registry_epoch is None or epoch > registry_epoch or not dirty
 
-    def _take_newer(self, claims: list[OwnerClaim], here: Mapping[PartitionId, str]) -> list[Sorted]:
-        """The last writer was this catalog: only what lies at or behind its last segment can be new."""
-        parts = {**here, **{row.part: row.topic for row in self.catalog.partitions()}}
+    def _load_new_segments(self, claims: list[OwnerClaim], tiered: Mapping[PartitionId, str]) -> list[Sorted]:
+        """Load incrementally. This catalog was the last writer, so each partition is listed from its last segment
+        on."""
+        parts = {**tiered, **{row.part: row.topic for row in self.catalog.partitions()}}
         lost = Losses(self.catalog)
-        cut_off = {row.remote.part for row in self.catalog.in_state(CopyState.COPY_STARTED)}
-        return self._all(lambda one: self._take_newer_of(*one, claims, lost, one[0] in cut_off), parts.items())
+        interrupted = {row.remote.part for row in self.catalog.in_state(CopyState.COPY_STARTED)}
+        return self._map_parallel(
+            lambda item: self._load_new_segments_of(*item, claims, lost, item[0] in interrupted), parts.items()
+        )
 
-    def _take_newer_of(
-        self, part: PartitionId, topic: str, claims: list[OwnerClaim], lost: Losses, is_cut_off: bool
+    def _load_new_segments_of(
+        self, part: PartitionId, topic: str, claims: list[OwnerClaim], lost: Losses, was_interrupted: bool
     ) -> Sorted:
         keys = self.bucket.keys
         folder = keys.partition_folder(topic, part.topic_id, part.partition)
@@ -283,66 +286,66 @@ class Survey:
         start_after = None if last is None else keys.at_base(topic, part.topic_id, part.partition, last.remote.base)
         listed = list_segments(self.bucket.store, keys, folder, start_after)
         faults = {loss.segment_id: loss.why for loss in lost.of(part)}
-        known = None if last is None or faults or is_cut_off else last.remote.segment_id
-        if known is not None and all(one.name.segment_id == known for one in listed):
-            return NOTHING_NEW  # as nearly always: all rows of all partitions need not be read for that
-        return self._intake.take(part, listed, None, _runs(claims, part), faults=faults)
+        known = None if last is None or faults or was_interrupted else last.remote.segment_id
+        if known is not None and all(segment.name.segment_id == known for segment in listed):
+            return NOTHING_NEW  # the common case, which avoids reading all rows
+        return self._loader.take(part, listed, None, _run_starts(claims, part), faults=faults)
 
-    def _take_all(self, claims: list[OwnerClaim]) -> list[Sorted]:
-        """Another run wrote since, or the catalog is new: every folder and head."""
+    def _load_all_segments(self, claims: list[OwnerClaim]) -> list[Sorted]:
+        """Load every partition folder and head, because another run has written since or the catalog is new."""
         store, keys = self.bucket.store, self.bucket.keys
-        log.info("taking in the whole bucket", extra={"url": self.bucket.url})
-        heads = dict(self._all(self._head, list_heads(store, keys)))
-        folders = self._all(lambda folder: list_segments(store, keys, folder), topic_folders(self.bucket))
+        log.info("loading the catalog from the whole bucket", extra={"url": self.bucket.url})
+        heads = dict(self._map_parallel(self._read_head, list_heads(store, keys)))
+        folders = self._map_parallel(lambda folder: list_segments(store, keys, folder), topic_folders(self.bucket))
         by_part: dict[PartitionId, list[Found]] = {part: [] for part in heads}
-        for found in (one for folder in folders for one in folder):
+        for found in (item for folder in folders for item in folder):
             by_part.setdefault(found.part, []).append(found)
-        return self._all(
-            lambda one: self._intake.take(
-                one[0], one[1], heads.get(one[0]), _runs(claims, one[0]), rotten=one[0] in self._rotten
+        return self._map_parallel(
+            lambda item: self._loader.take(
+                item[0],
+                item[1],
+                heads.get(item[0]),
+                _run_starts(claims, item[0]),
+                corrupt_head=item[0] in self._corrupt_heads,
             ),
             by_part.items(),
             lambda done: self.on_part(done, len(by_part)),
         )
 
-    def _head(self, key: HeadKey) -> tuple[PartitionId, Head | None]:
-        """One that does not parse is as none: log start is then what the disk says, or lower, and more is kept."""
+    def _read_head(self, key: HeadKey) -> tuple[PartitionId, Head | None]:
+        """Treat a corrupt head as missing. The log start offset may then be lower, which only retains more data."""
         part = PartitionId(key.topic_id, key.partition)
         try:
             stored = read_head(self.bucket.store, self.bucket.keys, key.topic, key.topic_id, key.partition)
         except NewerFormat:
             raise
         except CorruptFile as error:
-            log.error("a head does not parse, the manifests say what the bucket has of its partition: %s", error)
-            self._rotten[part] = str(error)
+            log.error("a head is corrupt; loading its partition from the manifests: %s", error)
+            self._corrupt_heads[part] = str(error)
             return part, None
         return part, None if stored is None else stored.head
 
     @property
-    def _intake(self) -> PartIntake:
+    def _loader(self) -> PartIntake:
         return PartIntake(self.bucket, self.catalog, self._server_ms)
 
     def _server_ms(self) -> int:
         server_ms = self.bucket.store.now_ms()
         return self.clock.now_ms() if server_ms is None else server_ms
 
-    def _settle_started(self, losers: Collection[Uuid]) -> None:
-        """A crash left these between their first byte and the catalog's last word: the manifest decides.
-
-        *losers* are committed, but do not count.
-        """
+    def _resolve_interrupted(self, superseded: Collection[Uuid]) -> None:
+        """Resolve the uploads that a crash interrupted, except those known to be committed but *superseded*."""
         started = self.catalog.in_state(CopyState.COPY_STARTED)
-        left = [row for row in started if row.remote.segment_id not in losers]
-        self._all(lambda row: settle(self.bucket, self.catalog, self.clock, row, self.settle_ms), left)
+        unresolved = [row for row in started if row.remote.segment_id not in superseded]
+        self._map_parallel(lambda row: settle(self.bucket, self.catalog, self.clock, row, self.settle_ms), unresolved)
 
-    def _all(
+    def _map_parallel(
         self,
         work: Callable[[Item], Result],
         items: Iterable[Item],
         on_done: Callable[[int], None] = lambda done: None,
     ) -> list[Result]:
-        """*work* on every item in a few threads; each answer is a beat of the pulse. *on_done* hears how many there are
-        so far."""
+        """Run *work* on all items in a thread pool. Each result resets the timer and is counted to *on_done*."""
         results: list[Result] = []
         with ThreadPoolExecutor(_THREADS, "survey") as pool:
             for result in pool.map(work, items):
@@ -352,6 +355,6 @@ class Survey:
         return results
 
 
-def _runs(claims: Iterable[OwnerClaim], part: PartitionId) -> list[RunStart]:
+def _run_starts(claims: Iterable[OwnerClaim], part: PartitionId) -> list[RunStart]:
     firsts = [(claim.epoch, claim.first_append(part)) for claim in claims]
     return [RunStart(epoch, first) for epoch, first in firsts if first is not None]

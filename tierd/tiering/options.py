@@ -1,4 +1,4 @@
-"""What the broker's process tells the tierer once: where things lie, limits, and the state of the log at start."""
+"""The tierer's configuration, and the request and report that it exchanges with the broker at startup."""
 
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -17,62 +17,57 @@ OWNER_LOOK_MS = 10_000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TiererOptions:
-    """Complete before the first request; secrets travel over the socket pair, never in argv or environment."""
+    """Sent over the socket pair before the first request, so that secrets never appear in argv or the environment."""
 
     remote: Remote
-    """The `[remote]` section, its URL set."""
+    """The `[remote]` section. Its URL is always set."""
     state_dir: Path
     node_id: int = 1
     lock_wait_ms: int = 30_000
-    """How long an older tierer that still has the lock is waited for."""
+    """How long to wait for a previous tierer process to release its lock."""
     silence_ms: int = 10_000
-    """So long without an answer of the bucket, and the start goes on with a pending claim."""
+    """If the bucket does not respond for this long, startup continues with a pending claim."""
     owner_interval_ms: int = OWNER_LOOK_MS
-    """So often the bucket is asked whose it is when nothing else asks."""
+    """How often ownership is verified while the tierer is otherwise idle."""
     retention_interval_ms: int = 60_000
     delete_interval_ms: int = 60_000
     retry_ms: int = 1_000
-    """First pause after a failed copy; doubled up to `remote.retry_max_ms`."""
+    """The initial backoff after a failed upload. It doubles up to `remote.retry_max_ms`."""
     age_guard_ms: int = 86_400_000
-    """Objects that lost against another copy of their range stay at least this long."""
+    """The minimum age at which orphaned or superseded objects are deleted."""
     sweep_look_ms: int = 3_600_000
-    """So often it is looked whether a sweep is due."""
     verify_look_ms: int = 60_000
-    """So often it is looked whether the window of a look at the bucket is open."""
     settings_look_ms: int = DAY_MS
-    """So often what is set on the bucket is read again."""
     disk_evict_bytes: int | None = None
-    """With less free disk what the bucket has leaves a data directory early."""
+    """Below this much free space, uploaded segments are evicted without waiting for local retention."""
     disk_drop_bytes: int | None = None
-    """With less even what was never copied leaves it, with a gap that says so."""
+    """Below this much free space, even segments that were never uploaded are deleted and recorded as gaps."""
     room_look_ms: int = 5_000
-    """So often it is looked whether it has."""
     topics: TopicDefaults = field(default_factory=lambda: TopicDefaults(tiering=True))
-    """Settings for topics that a Kafka cluster has; of others the broker tells them."""
+    """Topic settings in watch mode. In own mode the broker sends them with each partition."""
     watch: WatchOptions | None = None
-    """The Kafka broker beside which this runs."""
     clock_limit_ms: int = 300_000
-    """Evictions and deletes stop while local clock and bucket clock differ by more."""
+    """Evictions and deletes are suspended while the local clock and the bucket's clock differ by more than this."""
 
     @property
     def settle_ms(self) -> int:
-        """Longest time after which a request in flight can still take effect: every retry of it used its whole time."""
+        """The longest time after which a request can still take effect, assuming that every retry timed out."""
         return 10 * self.remote.request_timeout_ms
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Identity:
-    """Who this run is (remote/LAYOUT.md, "One writer"): holder of the claim, and this incarnation of it."""
+    """Identifies this run in its claim (remote/LAYOUT.md, "One writer")."""
 
     holder: Holder
     host: str
     incarnation: Uuid
-    """Random per start of the daemon; the same when only the tierer is started again."""
+    """Random for each start of the daemon. A restart of the tierer process alone keeps it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TopicState:
-    """A topic as the registry has it, or as the bucket's topic file says it."""
+    """A topic as recorded in the registry or in the bucket's topic file."""
 
     topic: str
     topic_id: Uuid
@@ -81,8 +76,7 @@ class TopicState:
     created_ms: int
     deleted_ms: int | None = None
     adopted: bool | None = None
-    """Whether what is not set for it keeps everything, for it was found in a directory that Kafka wrote; None: nobody
-    says so."""
+    """Whether it was adopted from a Kafka log directory, so that retention defaults to unlimited. None if unknown."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -90,39 +84,38 @@ class OpenRequest:
     views: tuple[PartitionView, ...]
     topics: tuple[TopicState, ...]
     local_epoch: int
-    """Largest leader epoch in any local checkpoint; -1 when there is none."""
+    """The largest leader epoch in any local checkpoint, or -1."""
     identity: Identity
     recover: bool
     claimed: Claim | None
-    """The claim of this very run when the tierer is started again; None at the daemon's start."""
+    """This run's claim if only the tierer process is restarting; None when the daemon starts."""
     registry_epoch: int | None = None
-    """Of the last run that this registry knows of; None when it knows of none: it may have been lost."""
+    """The epoch of the last run that the registry recorded. None if the registry is new, possibly after a loss."""
     archive_id: Uuid | None = None
-    """The archive that this registry belongs to, as far as it knows: the catalog that knows it, too, may be lost."""
+    """The archive id in the registry, which is needed if the catalog was lost."""
     offline: tuple[PartitionId, ...] = ()
-    """Partitions whose directory cannot be used in this run: nothing is appended to them."""
+    """Partitions in offline data directories. This run appends nothing to them."""
     lost_host: bool = False
-    """There is no local log: all that is known of this archive lies in the bucket, which has to answer."""
+    """Recovery without local data (`--recover`). The bucket must be reachable."""
     only_copies: bool = False
-    """This run appends nothing anywhere, for the logs are somebody else's: its claim says of no partition where it
-    begins, so that records of older epochs count also where they come later."""
+    """This run never appends. Its claim records no first appends, so it supersedes no records of older epochs."""
     if_silent: bool = False
-    """Taken over only from somebody who has not written there lately."""
+    """Take over only if the current owner has not written to the bucket recently."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OpenReport:
-    """What the broker needs before a partition begins."""
+    """What the broker needs before it starts serving partitions."""
 
     claim: Claim
     remotes: dict[PartitionId, RemotePartition]
     topics: tuple[TopicState, ...]
-    """Topic files of the bucket (deleted ones too); empty while the claim is pending."""
+    """The bucket's topics, including deleted ones. Empty while the claim is pending."""
     waiting: tuple[PartitionId, ...] = ()
-    """Nothing may be appended to these before the claim is held: the bucket may have more of them than the disk."""
+    """Partitions that must reject appends until the claim is held, because the bucket may be ahead of the disk."""
     outside: tuple[PartitionId, ...] = ()
-    """Their local logs have left the bucket's history: they begin anew at the copied end (a take-over only)."""
+    """After a takeover: partitions whose local log diverged and must be reset to the remote end offset."""
     archive_id: Uuid | None = None
-    """Of the bucket; None while it has not answered yet."""
+    """None until the bucket has responded."""
     claimed_ms: int | None = None
-    """The latest time, by its holder's clock, at which an earlier run claimed it; None when nobody knows of any."""
+    """The time of the latest earlier claim, by its holder's clock. None if there is none or it is unknown."""

@@ -1,7 +1,7 @@
-"""Which objects of the bucket nobody needs any more, and which nobody can explain. Pure.
+"""Classifies unused objects as orphaned or unexplained, from their keys and the catalog. Performs no I/O.
 
-Every key says what it is (remote/LAYOUT.md). What goes is known to be worthless: its offsets are in a segment that
-counts, below log start, or on the disk still; or its topic is deleted. What is not known stays and is named.
+An object is deletable only if it is provably redundant: its offsets are in an authoritative segment, below the log
+start offset or still on local disk, or its topic is deleted. Anything else is kept and reported.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -14,20 +14,17 @@ from tierd.remote.store import ObjectInfo, UploadInfo
 
 
 class Kind(StrEnum):
-    """What is found; the first three go."""
-
     ORPHAN = "orphan"
-    """Objects of a copy that was never committed and that nobody has in hand."""
+    """Objects of an upload that was never committed and is no longer in progress."""
     UPLOAD = "upload"
-    """Parts of a multipart upload that nobody goes on with."""
+    """An abandoned multipart upload."""
     DELETED = "deleted topic"
-    """Left of a topic whose tombstone lies in the bucket."""
+    """Objects of a topic whose tombstone is in the bucket."""
     YOUNG = "young"
-    """Goes when it is old enough: a request for it may still be on its way."""
+    """Not yet deletable, because a request for it may still be in flight."""
     UNEXPLAINED = "unexplained"
-    """Stays."""
     VERSION = "old version"
-    """In a versioned bucket, of what was deleted or replaced; goes on request only."""
+    """A noncurrent version in a versioned bucket. It is deleted only on request."""
 
 
 GOES = frozenset({Kind.ORPHAN, Kind.UPLOAD, Kind.DELETED})
@@ -35,61 +32,60 @@ GOES = frozenset({Kind.ORPHAN, Kind.UPLOAD, Kind.DELETED})
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Leftover:
-    """One thing that is not in use."""
+    """An unused object, segment or multipart upload."""
 
     kind: Kind
     keys: tuple[str, ...]
-    """Its objects; the manifest first, which is the order in which they are deleted."""
+    """In deletion order, with the manifest first."""
     bytes: int
     why: str
     upload_id: str | None = None
-    """Of a multipart upload; its one key is not an object."""
+    """Set for a multipart upload, whose single key is not an object yet."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Holdings:
-    """What is known of one partition."""
+    """What the catalog, the head and the local log record about one partition."""
 
     rows: frozenset[Uuid] = frozenset()
-    """Segments with a row in the catalog, whatever its state: they are the copier's and retention's."""
+    """Segments with a catalog row in any state. The uploader and retention manage their objects."""
     committed: frozenset[Uuid] = frozenset()
-    """Of these. An upload that one still has was begun by a request whose answer was lost."""
+    """A multipart upload that is still open for one of these was started by a request whose response was lost."""
     ranges: Sequence[tuple[int, int]] = ()
-    """Offsets of committed segments that are whole."""
+    """The offset ranges of intact committed segments."""
     accepted: Sequence[tuple[int, int]] = ()
-    """Offsets whose loss somebody has accepted."""
+    """The accepted gaps."""
     log_start: int = 0
     local: tuple[int, int] | None = None
-    """Offsets [start, stop) that the disk has; None: the partition is not on this disk."""
+    """The offset range of the local log, if there is one."""
     named: frozenset[Uuid] | None = frozenset()
-    """Segments and pages that the head in the bucket names; None: it cannot be read."""
+    """The segment and page ids that the head lists. None if the head is unreadable."""
     kept: bool = False
-    """The catalog has the partition: what becomes of its head is retention's."""
+    """If so, retention is responsible for deleting its head."""
     live: bool = True
-    """Its topic is in the registry."""
+    """Whether its topic is in the registry."""
     deleted: bool = False
-    """A tombstone says that its topic is."""
+    """Whether its topic has a tombstone."""
 
     def needless(self, base: int) -> bool:
-        """Whether what begins at *base* is in the bucket, released, or can be copied from the disk."""
+        """Return whether *base* is in a committed segment, below the log start offset, or still on local disk."""
         if base < self.log_start or any(start <= base < stop for start, stop in self.ranges):
             return True
         return self.local is not None and self.local[0] <= base < self.local[1]
 
     def given_up(self, base: int) -> bool:
-        """Whether the loss of what begins at *base* was accepted."""
         return any(start <= base < stop for start, stop in self.accepted)
 
 
 @dataclass(slots=True)
-class _Stem:
+class _SegmentObjects:
     name: SegmentName
     objects: dict[ObjectKind, ObjectInfo] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
 class Guard:
-    """Objects that are younger stay, by the bucket's clock."""
+    """Protects objects younger than *age_ms*, by the bucket's clock."""
 
     now_ms: int
     age_ms: int
@@ -101,24 +97,24 @@ class Guard:
 def leftovers(
     keys: Keys, listed: Iterable[ObjectInfo], holdings: Mapping[PartitionId, Holdings], guard: Guard
 ) -> list[Leftover]:
-    """What of the *listed* objects is not in use; *holdings* knows every partition that they belong to."""
-    stems: dict[SegmentName, _Stem] = {}
+    """Return the unused objects among *listed*. *holdings* must cover all of their partitions."""
+    stems: dict[SegmentName, _SegmentObjects] = {}
     found: list[Leftover] = []
     for info in listed:
         key = keys.parse(info.key)
         if isinstance(key, SegmentObject):
-            stems.setdefault(key.name, _Stem(key.name)).objects[key.kind] = info
+            stems.setdefault(key.name, _SegmentObjects(key.name)).objects[key.kind] = info
         elif is_probe(keys, info.key):
             old = guard.old(info.modified_ms)
-            found.append(_left(Kind.ORPHAN if old else Kind.YOUNG, [info], "left of a start's look at the bucket"))
+            found.append(_leftover(Kind.ORPHAN if old else Kind.YOUNG, [info], "left by the startup capability probe"))
         elif key is None:
-            found.append(_left(Kind.UNEXPLAINED, [info], "no key that tierd or Aiven's plugin makes"))
+            found.append(_leftover(Kind.UNEXPLAINED, [info], "not a key that tierd or Aiven's plugin creates"))
         elif isinstance(key, HeadKey | PageKey):
             known = holdings.get(PartitionId(key.topic_id, key.partition), NOTHING)
-            found += _of_head(info, key, known, guard)
+            found += _classify_head(info, key, known, guard)
     for name in sorted(stems):
         known = holdings.get(PartitionId(name.topic_id, name.partition), NOTHING)
-        found += _of_stem(stems[name], known, guard)
+        found += _segment_leftovers(stems[name], known, guard)
     return found
 
 
@@ -126,71 +122,71 @@ NOTHING = Holdings(live=False)
 
 
 def is_probe(keys: Keys, key: str) -> bool:
-    """Whether a start has put it there to see what the bucket can do (`remote.probe`): a denied delete leaves it."""
+    """Return whether the startup capability probe created *key*. Such an object remains if its delete was denied."""
     return key.startswith(f"{keys.own_folder}{PROBE}")
 
 
-_GIVEN_UP = "left of a segment whose loss was accepted"
-_ONLY = "it has no manifest, and nothing else is known to have its offsets"
+_IN_GAP = "remains of a segment in an accepted gap"
+_ONLY_COPY = "no manifest, and possibly the only copy of its offsets"
 
 
-def _of_head(info: ObjectInfo, key: HeadKey | PageKey, known: Holdings, guard: Guard) -> list[Leftover]:
+def _classify_head(info: ObjectInfo, key: HeadKey | PageKey, known: Holdings, guard: Guard) -> list[Leftover]:
     if known.deleted and not known.live and not known.kept:
         kind, why = Kind.DELETED, "its topic is deleted"
     elif isinstance(key, PageKey) and known.live and known.named and key.page_id not in known.named:
-        kind, why = Kind.ORPHAN, "a page that its head does not name"
+        kind, why = Kind.ORPHAN, "a page that its head no longer lists"
     else:
         return []
-    return [_left(kind if guard.old(info.modified_ms) else Kind.YOUNG, [info], why)]
+    return [_leftover(kind if guard.old(info.modified_ms) else Kind.YOUNG, [info], why)]
 
 
-def _of_stem(stem: _Stem, known: Holdings, guard: Guard) -> list[Leftover]:
+def _segment_leftovers(stem: _SegmentObjects, known: Holdings, guard: Guard) -> list[Leftover]:
     if stem.name.segment_id in known.rows:
         return []
     objects = [stem.objects[kind] for kind in reversed(ObjectKind) if kind in stem.objects]  # the manifest first
-    kind, why = _judge(stem, known)
+    kind, why = _classify_segment(stem, known)
     if kind in GOES and not guard.old(max(info.modified_ms for info in objects)):
         kind = Kind.YOUNG
-    return [_left(kind, objects, why)]
+    return [_leftover(kind, objects, why)]
 
 
-def _judge(stem: _Stem, known: Holdings) -> tuple[Kind, str]:
+def _classify_segment(stem: _SegmentObjects, known: Holdings) -> tuple[Kind, str]:
     if known.deleted and not known.live:
         return Kind.DELETED, "its topic is deleted"
-    given_up = known.given_up(stem.name.base)
+    in_gap = known.given_up(stem.name.base)
     if ObjectKind.MANIFEST in stem.objects:
-        if given_up:
-            return Kind.UNEXPLAINED, _GIVEN_UP
-        return Kind.UNEXPLAINED, "a committed segment that this owner has not taken in: the next start judges it"
+        if in_gap:
+            return Kind.UNEXPLAINED, _IN_GAP
+        return Kind.UNEXPLAINED, "a committed segment that is not in the catalog; it is evaluated at the next startup"
     if known.named is None:
-        return Kind.UNEXPLAINED, "it has no manifest, and the head that might name it cannot be read"
+        return Kind.UNEXPLAINED, "no manifest, and the partition's head is unreadable"
     if stem.name.segment_id in known.named:
-        return Kind.UNEXPLAINED, "the head names it, and its manifest is lost"
+        return Kind.UNEXPLAINED, "listed in the head, but its manifest is missing"
     if not known.needless(stem.name.base):
-        return Kind.UNEXPLAINED, _GIVEN_UP if given_up else _ONLY
-    return Kind.ORPHAN, "a copy that was never committed"
+        return Kind.UNEXPLAINED, _IN_GAP if in_gap else _ONLY_COPY
+    return Kind.ORPHAN, "an upload that was never committed"
 
 
 def old_uploads(
     keys: Keys, uploads: Iterable[UploadInfo], holdings: Mapping[PartitionId, Holdings], guard: Guard
 ) -> list[Leftover]:
-    """Multipart uploads that nobody goes on with. *holdings* knows every partition that they belong to."""
+    """Return the abandoned multipart uploads. *holdings* must cover all of their partitions."""
     found = []
     for upload in uploads:
         key = keys.parse(upload.key)
-        kind, why = Kind.UPLOAD, "begun, and neither completed nor aborted"
+        kind, why = Kind.UPLOAD, "a multipart upload that was neither completed nor aborted"
         if isinstance(key, SegmentObject):
             known = holdings.get(PartitionId(key.name.topic_id, key.name.partition), NOTHING)
             if key.name.segment_id in known.rows and key.name.segment_id not in known.committed:
                 continue
         elif not is_probe(keys, upload.key):
-            kind, why = Kind.UNEXPLAINED, "an upload of a key that is no segment's"
+            kind, why = Kind.UNEXPLAINED, "a multipart upload whose key is not a segment key"
         if kind is Kind.UPLOAD and not guard.old(upload.started_ms):
             kind = Kind.YOUNG
         found.append(Leftover(kind=kind, keys=(upload.key,), bytes=0, why=why, upload_id=upload.upload_id))
     return found
 
 
-def _left(kind: Kind, objects: Sequence[ObjectInfo], why: str) -> Leftover:
+def _leftover(kind: Kind, objects: Sequence[ObjectInfo], why: str) -> Leftover:
     keys = tuple(info.key for info in objects)
     return Leftover(kind=kind, keys=keys, bytes=sum(info.size for info in objects), why=why)

@@ -1,6 +1,6 @@
-"""What would leave disk and bucket, when and why: what `tierd retention --dry-run` shows. Pure.
+"""The retention preview of `tierd retention --dry-run`: which segments will be deleted from which tier, when and why.
 
-It decides nothing: what goes is what `storage.retention` told the pass, or would tell it later.
+It uses the same functions as real retention, changes nothing, and works with or without a running daemon.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -16,52 +16,50 @@ from tierd.tiering.rows import CatalogSegment
 LOCAL, REMOTE = "local", "remote"
 GONE_TOPIC = "topic deleted"
 FAILED_COPY = "failed copy"
-"""It was not committed, or another copy of its range counts."""
+"""The upload was never committed, or another copy of its range superseded it."""
 MOST_ROWS = 1_000
-"""Of one partition; the sums know all."""
+"""Limits the listed rows only. The totals include all rows."""
 MOST_ROWS_IN_ALL = 20_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OutlookRow:
-    """One segment leaves one tier."""
+    """The deletion of one segment from one tier."""
 
     tier: str
     start: int
-    stop: int
-    """Exclusive."""
+    stop: int  # exclusive
     bytes: int
-    """In that tier: of the `.log`, in the bucket with all that belongs to it."""
+    """Locally, the size of the `.log` file. In the bucket, the size of all of the segment's objects."""
     rule: str
-    """Rule, GONE_TOPIC or FAILED_COPY."""
+    """A retention rule, DELETED_TOPIC or FAILED_COPY."""
     at_ms: int | None
-    """Wall clock, at the next look from then on. None: only the bucket's owner knows."""
+    """Wall clock time from which the next retention run deletes it. None if only the bucket's owner can know."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Outlook:
-    """Of one partition."""
+    """The preview of one partition."""
 
     part: PartitionId
     topic: str
     log_start: int | None
-    """Now."""
     log_start_then: int | None
     log_bytes: int
-    """That leave the log, each byte once, whichever tiers have it."""
+    """The bytes that expire from the log, counted once even if both tiers have them."""
     rows: tuple[OutlookRow, ...] = ()
     more: int = 0
-    """Rows above MOST_ROWS."""
+    """The number of omitted rows."""
     local_bytes: int = 0
     remote_bytes: int = 0
     staying: Staying | None = None
     future_segments: int = 0
-    """With a record from the future, in either tier: they are as old as their last append, and go as others do."""
+    """Segments with a timestamp in the future. They expire by their last append time instead."""
     future_ms: int | None = None
     """The latest of these timestamps."""
 
     def document(self) -> dict[str, Any]:
-        """As JSON values: a partition of `tierd retention --json`."""
+        """Return the partition's entry in `tierd retention --json`."""
         staying = self.staying
         return {
             "topic": self.topic,
@@ -90,7 +88,7 @@ class Outlook:
 
     @property
     def is_stuck(self) -> bool:
-        """A limit that has passed would let the oldest local segment go, but the bucket does not have it."""
+        """Whether the oldest local segment is past local retention but cannot be evicted because it is not uploaded."""
         return self.staying is not None and self.staying.due_ms is not None and not self.staying.copied
 
     @property
@@ -99,33 +97,34 @@ class Outlook:
 
     @property
     def without_rows(self) -> "Outlook":
-        """Only their sums."""
         return replace(self, rows=(), more=self.more + len(self.rows))
 
 
 def outlook(
     view: PartitionView,
-    leaving: Sequence[Going],
+    expiring: Sequence[Going],
     local: tuple[Sequence[Going], Staying | None],
     remote: Sequence[CatalogSegment],
     *,
     delay_ms: int,
     now_ms: int,
 ) -> Outlook:
-    """*leaving* is `total_going`'s and *local* `local_going`'s answer; *remote*: all rows that these may concern, and
-    those that are released or being deleted already; their objects stay for *delay_ms*."""
-    gone, staying = local
-    rows = [*(_local_row(one) for one in gone), *_remote_rows(view.log_start, leaving, remote, delay_ms)]
-    then = leaving[-1].segment.next_base if leaving else view.log_start
-    future = _future([*view.closed, *(row.remote.view for row in remote)], now_ms)
-    return _outlook(
+    """Build a preview from the results of total retention (*expiring*) and local retention (*local*).
+
+    *remote* has the affected rows and those already released. Released objects stay for *delay_ms*.
+    """
+    evicted, staying = local
+    rows = [*(_local_row(deletion) for deletion in evicted), *_remote_rows(view.log_start, expiring, remote, delay_ms)]
+    next_log_start = expiring[-1].segment.next_base if expiring else view.log_start
+    future = _future_timestamps([*view.closed, *(row.remote.view for row in remote)], now_ms)
+    return _with_rows(
         rows,
         Outlook(
             part=view.id,
             topic=view.name.topic,
             log_start=view.log_start,
-            log_start_then=then,
-            log_bytes=sum(one.segment.size_bytes for one in leaving),
+            log_start_then=next_log_start,
+            log_bytes=sum(deletion.segment.size_bytes for deletion in expiring),
             staying=staying,
             future_segments=len(future),
             future_ms=max(future.values(), default=None),
@@ -133,30 +132,29 @@ def outlook(
     )
 
 
-def _future(segments: Iterable[SegmentView], now_ms: int) -> dict[int, int]:
-    """By base, the timestamps that no clock has reached yet."""
-    found = {one.base: one.largest_timestamp_ms for one in segments}
+def _future_timestamps(segments: Iterable[SegmentView], now_ms: int) -> dict[int, int]:
+    """Return the largest timestamps that are in the future, by base offset."""
+    found = {segment.base: segment.largest_timestamp_ms for segment in segments}
     return {base: at_ms for base, at_ms in found.items() if at_ms is not None and at_ms > now_ms}
 
 
-def outlook_of_untiered(view: PartitionView, leaving: Sequence[Going], *, now_ms: int, within_ms: int) -> Outlook:
-    """Of a partition that no bucket holds: local limits say nothing of it."""
-    local, _ = local_going(view, (), now_ms=now_ms, until_ms=now_ms + within_ms, leaving=leaving)
-    return outlook(view, leaving, (local, None), (), delay_ms=0, now_ms=now_ms)
+def outlook_of_untiered(view: PartitionView, expiring: Sequence[Going], *, now_ms: int, within_ms: int) -> Outlook:
+    """Preview a partition that is not tiered, so that local retention settings do not apply."""
+    local, _ = local_going(view, (), now_ms=now_ms, until_ms=now_ms + within_ms, leaving=expiring)
+    return outlook(view, expiring, (local, None), (), delay_ms=0, now_ms=now_ms)
 
 
 def outlook_of_released(
     part: PartitionId, topic: str, remote: Iterable[CatalogSegment], *, delay_ms: int, deleted: bool
 ) -> Outlook:
-    """Of a partition of which only what is released already goes."""
     rows = list(_remote_rows(0, (), remote, delay_ms, released=GONE_TOPIC if deleted else Rule.LOG_START))
-    return _outlook(rows, Outlook(part=part, topic=topic, log_start=None, log_start_then=None, log_bytes=0))
+    return _with_rows(rows, Outlook(part=part, topic=topic, log_start=None, log_start_then=None, log_bytes=0))
 
 
-def _outlook(rows: Sequence[OutlookRow], whole: Outlook) -> Outlook:
+def _with_rows(rows: Sequence[OutlookRow], preview: Outlook) -> Outlook:
     by_tier = {tier: sum(row.bytes for row in rows if row.tier == tier) for tier in (LOCAL, REMOTE)}
     return replace(
-        whole,
+        preview,
         rows=tuple(rows[:MOST_ROWS]),
         more=max(0, len(rows) - MOST_ROWS),
         local_bytes=by_tier[LOCAL],
@@ -164,31 +162,31 @@ def _outlook(rows: Sequence[OutlookRow], whole: Outlook) -> Outlook:
     )
 
 
-def _local_row(one: Going) -> OutlookRow:
-    segment = one.segment
+def _local_row(deletion: Going) -> OutlookRow:
+    segment = deletion.segment
     return OutlookRow(
         tier=LOCAL,
         start=segment.base,
         stop=segment.next_base,
         bytes=segment.size_bytes,
-        rule=one.rule,
-        at_ms=one.at_ms,
+        rule=deletion.rule,
+        at_ms=deletion.at_ms,
     )
 
 
 def _remote_rows(
     log_start: int,
-    leaving: Sequence[Going],
+    expiring: Sequence[Going],
     remote: Iterable[CatalogSegment],
     delay_ms: int,
     *,
     released: str = Rule.LOG_START,
 ) -> Iterator[OutlookRow]:
-    passing = iter(leaving)
-    now = next(passing, None)
-    for row in sorted(remote, key=lambda one: one.remote.next_base):
-        while now is not None and now.segment.next_base < row.remote.next_base:
-            now = next(passing, None)
+    remaining = iter(expiring)
+    current = next(remaining, None)
+    for row in sorted(remote, key=lambda candidate: candidate.remote.next_base):
+        while current is not None and current.segment.next_base < row.remote.next_base:
+            current = next(remaining, None)
         if row.state is CopyState.DELETE_STARTED:
             yield _remote_row(row, FAILED_COPY if row.released_ms is None else released, row.due_ms or row.released_ms)
         elif row.state is not CopyState.COPY_FINISHED:
@@ -197,8 +195,8 @@ def _remote_rows(
             yield _remote_row(row, released, row.released_ms + delay_ms)
         elif row.remote.next_base <= log_start:
             yield _remote_row(row, released, None)
-        elif now is not None:
-            yield _remote_row(row, now.rule, now.at_ms + delay_ms)
+        elif current is not None:
+            yield _remote_row(row, current.rule, current.at_ms + delay_ms)
 
 
 def _remote_row(row: CatalogSegment, rule: str, at_ms: int | None) -> OutlookRow:

@@ -5,21 +5,17 @@ from dataclasses import dataclass, replace
 from typing import Protocol
 
 from tierd.base.ids import PartitionId
-from tierd.remote.failures import Operation, error_text, printable
+from tierd.remote.failures import Operation
 from tierd.remote.heads import Head
 from tierd.remote.view import Claim, ClaimState
 from tierd.storage.view import PartitionView
 from tierd.tiering.failure_tracker import FailureTracker
-from tierd.tiering.runs import Run
+from tierd.tiering.runs import Run, pending_detail
 
 COMMIT_WITHIN_MS = 1_000
 """A commit may rely on a successful ownership check that started this recently, which saves a LIST request."""
 
 UNCLAIMED = Claim(state=ClaimState.PENDING, epoch=0, detail="not opened yet")
-
-
-def pending_detail(url: str, error: BaseException) -> str:
-    return f"cannot claim {url}: {printable(error_text(error))}"
 
 
 class Ownership(Protocol):

@@ -1,4 +1,4 @@
-"""One partition's folder and head into the catalog, and which of its segments count. Blocking."""
+"""Loads one partition into the catalog from its object listing and its head. Blocking."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -17,7 +17,7 @@ from tierd.tiering.rows import CatalogSegment
 
 @dataclass(frozen=True, slots=True)
 class Faulty:
-    """A segment that counts, though it is not whole in the bucket: nothing else there has its offsets."""
+    """An authoritative segment with a missing or corrupt object. No other segment has its offsets."""
 
     row: CatalogSegment
     why: str
@@ -25,22 +25,19 @@ class Faulty:
 
 @dataclass(frozen=True, slots=True)
 class Sorted:
-    """What the objects of one partition come to."""
-
     counting: tuple[CatalogSegment, ...]
     """Ascending, without overlap."""
     losers: tuple[CatalogSegment, ...]
-    """To be deleted by the owner of the partition."""
+    """The partition's owner deletes these."""
     faulty: tuple[Faulty, ...]
 
 
 NOTHING_NEW = Sorted((), (), ())
-"""The catalog has it all."""
 
 
 @dataclass(frozen=True, slots=True)
 class PartIntake:
-    """*now_ms* gives the bucket's clock. Any thread."""
+    """Thread-safe. *now_ms* returns the bucket's time."""
 
     bucket: Bucket
     catalog: Catalog
@@ -54,51 +51,53 @@ class PartIntake:
         runs: Sequence[RunStart] = (),
         *,
         faults: Mapping[Uuid, str] | None = None,
-        rotten: bool = False,
+        corrupt_head: bool = False,
     ) -> Sorted:
-        """Make rows of one partition's unknown segments, and sort out those that do not count.
+        """Add the partition's new segments to the catalog and resolve overlaps.
 
-        *runs*: of the claims. *faults*: the known segments that are not whole; None: *listed* is all that the bucket
-        has, and shows it. *rotten*: there is a head that does not parse.
+        *runs* comes from the claims. *faults* are the known faults; if it is None, *listed* must be the complete
+        listing, from which they are derived. *corrupt_head* means that the head is corrupt.
         """
         rows = {row.remote.segment_id: row for row in self.catalog.segments(part)}
         known = {key for key, row in rows.items() if row.state is not CopyState.COPY_STARTED}
-        # A copy that was cut off is judged with the new ones.
+        # Interrupted uploads are not in `known`, so they are evaluated like new segments.
         finished = [row for row in rows.values() if row.state is CopyState.COPY_FINISHED]
-        new = self._new(part, listed, head, known)
+        new = self._new_rows(part, listed, head, known)
         if faults is None:
-            faults = faults_of([*finished, *new], (info for one in listed for info in one.objects.values()))
-        choice = choose([*finished, *new], Lineage.of(head, runs, faults))
-        counted = [row for row in choice.counting if row.remote.segment_id not in known]
-        if counted:
-            self.catalog.finished(*counted)  # makes the partition's row, too: no row is there without its copied end
+            faults = faults_of([*finished, *new], (info for segment in listed for info in segment.objects.values()))
+        resolution = choose([*finished, *new], Lineage.of(head, runs, faults))
+        added = [row for row in resolution.counting if row.remote.segment_id not in known]
+        if added:
+            self.catalog.finished(*added)  # also creates the partition's row, with its remote end offset
         if listed or head:
             self.catalog.know(part, listed[0].name.topic if listed else head.topic if head else "")
         if head is not None:
-            self._remember(part, head)
-        needed = [row for row in choice.counting if head is None or row.remote.next_base > head.log_start]
+            self._apply_head_offsets(part, head)
+        needed = [row for row in resolution.counting if head is None or row.remote.next_base > head.log_start]
         faulty = [Faulty(row, faults[row.remote.segment_id]) for row in needed if row.remote.segment_id in faults]
-        # A head may have named what lost without it: only what this catalog had counted before has to go.
-        lost = [row for row in choice.lost if not rotten or row.remote.segment_id in rows]
-        return Sorted(choice.counting, tuple(lost), tuple(faulty))
+        # A corrupt head may have listed the apparent losers, so delete only those that this catalog already had.
+        superseded = [row for row in resolution.lost if not corrupt_head or row.remote.segment_id in rows]
+        return Sorted(resolution.counting, tuple(superseded), tuple(faulty))
 
-    def _new(
+    def _new_rows(
         self, part: PartitionId, listed: Sequence[Found], head: Head | None, known: set[Uuid]
     ) -> list[CatalogSegment]:
-        """Rows of committed segments that the catalog does not know."""
-        named = {entry.segment_id: entry for entry in head.entries} if head else {}
-        found = [one for one in listed if one.name.segment_id not in known]
-        fresh = [row_of(self.bucket.store, self.bucket.keys, one, named) for one in found]
+        """Return rows for the committed segments that are not in the catalog."""
+        head_entries = {entry.segment_id: entry for entry in head.entries} if head else {}
+        found = [segment for segment in listed if segment.name.segment_id not in known]
+        fresh = [row_of(self.bucket.store, self.bucket.keys, segment, head_entries) for segment in found]
         new = [row for row in fresh if row is not None]
         if head is not None:
-            new += self._only_named(head, {*known, *(row.remote.segment_id for row in new)})
+            new += self._head_only_rows(head, {*known, *(row.remote.segment_id for row in new)})
             self.catalog.gaps.add(part, [(gap.start, gap.stop) for gap in head.gaps])
-        gaps = self.catalog.gaps  # what is left of a segment there does not count again
+        gaps = self.catalog.gaps  # the remains of a segment in an accepted gap are ignored
         return [row for row in new if not gaps.covers(part, row.remote.base, row.remote.next_base)]
 
-    def _only_named(self, head: Head, known: set[Uuid]) -> list[CatalogSegment]:
-        """What the head names and nothing else shows: ranges without records, and segments above log start that have
-        lost an object. Nothing else must take their place: what they held may be on the disk still, or come back."""
+    def _head_only_rows(self, head: Head, known: set[Uuid]) -> list[CatalogSegment]:
+        """Return rows for head entries without objects: empty ranges, and lost segments above the log start offset.
+
+        The rows reserve their offsets, because the data may still be on local disk or be restored to the bucket.
+        """
         return [
             named_row(
                 self.bucket.keys,
@@ -109,9 +108,9 @@ class PartIntake:
             if entry.segment_id not in known and (entry.size_bytes == 0 or entry.next_base > head.log_start)
         ]
 
-    def _remember(self, part: PartitionId, head: Head) -> None:
+    def _apply_head_offsets(self, part: PartitionId, head: Head) -> None:
         if head.log_start:
             self.catalog.set_log_start(part, head.log_start)
-            self.catalog.release(part, head.log_start, self.now_ms())  # when it was released nobody kept
+            self.catalog.release(part, head.log_start, self.now_ms())  # the original release time is not stored
         if head.copied_to is not None:
             self.catalog.set_copied_to(part, head.copied_to)

@@ -1,5 +1,4 @@
-"""Copying that somebody has paused: kept in a file of the state directory, so that no restart and no new catalog
-forgets it. Reads, evictions, retention and heads go on."""
+"""The state of `tierd pause`. It stops only uploads, and has its own file to survive restarts and catalog rebuilds."""
 
 import json
 import logging
@@ -15,30 +14,28 @@ log = logging.getLogger(__name__)
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Pause:
     since_ms: int
-    """By our clock."""
     why: str
-    """As its operator said it; may be empty."""
+    """The operator's reason, which may be empty."""
 
     def __str__(self) -> str:
-        since = utc(self.since_ms)
-        return f"tierd pause holds all copies since {since}" + (f": {self.why}" if self.why else "")
+        return f"uploads are paused by `tierd pause` since {utc(self.since_ms)}" + (f": {self.why}" if self.why else "")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Paused:
-    """What `tierd pause` or `resume` has found, and what it leaves; None: copying goes on."""
+    """The state before and after `tierd pause` or `tierd resume`. None means not paused."""
 
     before: Pause | None
     after: Pause | None
     segments: int
-    """Closed ones that are not in the bucket, and their bytes."""
+    """The number of closed segments that are not uploaded yet. `bytes` is their size."""
     bytes: int
     under_way: int
-    """Copies under way before: a pause gives them up, to be begun anew."""
+    """The number of uploads that were in progress. A pause cancels them, and they restart from the beginning."""
 
 
 def read_pause(path: Path) -> Pause | None:
-    """A file that cannot be read holds copying, too: nobody has resumed it. Raises OSError."""
+    """Return the saved pause. A corrupt file counts as a pause, because no resume has removed it. Raises OSError."""
     try:
         raw = path.read_bytes()
     except FileNotFoundError:
@@ -47,12 +44,14 @@ def read_pause(path: Path) -> Pause | None:
         found = json.loads(raw)
         return Pause(since_ms=int(found["since_ms"]), why=str(found["why"]))
     except (ValueError, KeyError, TypeError) as error:
-        log.error("what says that copying is paused cannot be read; resume it: %s", error, extra={"path": str(path)})
+        log.error(
+            "the pause file is corrupt; uploads stay paused until `tierd resume`: %s", error, extra={"path": str(path)}
+        )
         return Pause(since_ms=0, why=f"{path} cannot be read")
 
 
 def keep_pause(path: Path, pause: Pause | None, disk: Disk) -> None:
-    """Durable when it returns. Raises DiskFull, OSError."""
+    """Durably write or remove the pause file. Raises DiskFull, OSError."""
     if pause is not None:
         publish(disk, path, json.dumps(asdict(pause)).encode())
     elif path.exists():

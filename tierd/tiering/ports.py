@@ -1,4 +1,4 @@
-"""What the tierer needs of the broker, as calls in the broker's process. `broker.local_tier` has this shape."""
+"""The interface through which the tierer changes the local log, which the broker process owns."""
 
 from collections.abc import Mapping
 from typing import Protocol
@@ -8,28 +8,28 @@ from tierd.remote.view import Claim, RemotePartition
 
 
 class LocalTier(Protocol):
-    """The local log as the tierer sees it. Each call is idempotent and returns only when its effect is durable."""
+    """Each call is idempotent and returns only when its effect is durable."""
 
     async def evict(self, part: PartitionId, local_start: int) -> int:
-        """Move local start up to *local_start* (persisted), drop closed segments below; give the local start now."""
+        """Persist a higher local start offset and delete the closed segments below it. Return the resulting offset."""
 
     async def move_log_start(self, part: PartitionId, log_start: int) -> int:
-        """Move log start up to *log_start* (persisted), drop local segments below; give the log start now.
+        """Persist a higher log start offset and delete the local segments below it. Return the resulting offset.
 
-        It stays where it is when segments that only the disk has are not what was told of them: they are told anew.
+        The offset is unchanged if the tierer's view of the local-only segments is stale. The view is then sent again.
         """
 
     def remote_changed(self, remote: RemotePartition) -> None:
-        """A copy was committed or remote segments went."""
+        """Report that a segment was committed to the bucket or deleted from it."""
 
     def claim_changed(self, claim: Claim) -> None:
-        """Lost: refuse Produce, keep local files. Held after pending: go on."""
+        """Report a new claim state. Once it is lost, the broker rejects Produce requests and keeps its local files."""
 
     def topic_is_newer(self, topic_id: Uuid, config: Mapping[str, str]) -> None:
-        """*config* is newer in the bucket than in the registry, which came back from a backup: it counts."""
+        """Apply the bucket's *config*, which is newer than that of a registry restored from a backup."""
 
     def tombstone_written(self, topic_id: Uuid) -> None:
-        """The bucket knows that the topic is deleted: the registry may forget the id.
+        """Report that the topic's deletion is recorded in the bucket, so the registry may forget its id.
 
-        A topic that still lives here (the registry came back from a backup) is deleted now: a tombstone is final.
+        A tombstone is final: if a registry restored from a backup still has the topic, it is deleted now.
         """

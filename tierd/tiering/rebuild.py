@@ -1,4 +1,4 @@
-"""The catalog made again from the bucket, and what of the old one nothing in the bucket says. Blocking, offline."""
+"""Rebuilds the catalog from the bucket (`tierd rebuild`) while the daemon is stopped. Blocking."""
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
@@ -13,13 +13,14 @@ from tierd.tiering.catalog import GAPS, Catalog
 from tierd.tiering.lifecycle import CopyState
 from tierd.tiering.opening import Pulse, Survey
 from tierd.tiering.rows import CatalogSegment
+from tierd.tiering.segments import RemoteSegment
 
 Key = tuple[PartitionId, Uuid]
 
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """A committed segment, offsets [start, stop), of which the old catalog said something else than the bucket."""
+    """A committed segment, over offsets [start, stop), on which the old catalog and the bucket disagree."""
 
     topic: str
     partition: int
@@ -33,9 +34,9 @@ class Rebuilt:
     partitions: int
     segments: int
     bytes: int
-    """Of committed segments, before compression."""
+    """The size of the committed segments before compression."""
     old: str
-    """What there was before: `used`, `damaged`, `missing`."""
+    """The state of the old catalog: `used`, `damaged` or `missing`."""
     differences: tuple[Difference, ...]
 
 
@@ -48,28 +49,29 @@ def rebuild(
     archive_id: Uuid | None,
     on_part: Callable[[int, int], None] = lambda done, total: None,
 ) -> Rebuilt:
-    """Make *new*, which must not exist, out of the bucket and of what only *old* knows. Nobody may use *old* meanwhile.
+    """Create the catalog *new* from the bucket and the local-only state in *old*, which must not be in use.
 
-    Nothing is written to the bucket. Raises WrongBucket, RemoteUnavailable, StartRefused (a later format), DiskFull.
+    Nothing is written to the bucket. Raises WrongBucket, RemoteUnavailable, DiskFull, and StartRefused for a newer
+    format.
     """
-    made = Catalog.open(new)
+    catalog = Catalog.open(new)
     try:
-        Survey(bucket, made, clock, Pulse(clock), settle_ms=0, on_part=on_part).everything(archive_id)
-        known, state = _opened(old)
-        if known is None:
-            return _counted(made, state, ())
+        Survey(bucket, catalog, clock, Pulse(clock), settle_ms=0, on_part=on_part).everything(archive_id)
+        old_catalog, old_state = _open_old(old)
+        if old_catalog is None:
+            return _summarize(catalog, old_state, ())
         try:
-            differences = tuple(_differences(known, made))
-            _clear_unchecked_etags(known, made)
-            _carry_over(known, made)
+            differences = tuple(_differences(old_catalog, catalog))
+            _clear_unchecked_etags(old_catalog, catalog)
+            _carry_over(old_catalog, catalog)
         finally:
-            known.close()
-        return _counted(made, state, differences)
+            old_catalog.close()
+        return _summarize(catalog, old_state, differences)
     finally:
-        made.close()
+        catalog.close()
 
 
-def _opened(old: Path) -> tuple[Catalog | None, str]:
+def _open_old(old: Path) -> tuple[Catalog | None, str]:
     if not old.exists():
         return None, "missing"
     try:
@@ -78,36 +80,38 @@ def _opened(old: Path) -> tuple[Catalog | None, str]:
         return None, "damaged"
 
 
-def _counted(made: Catalog, old: str, differences: tuple[Difference, ...]) -> Rebuilt:
-    rows = made.in_state(CopyState.COPY_FINISHED)
+def _summarize(catalog: Catalog, old: str, differences: tuple[Difference, ...]) -> Rebuilt:
+    rows = catalog.in_state(CopyState.COPY_FINISHED)
     size_bytes = sum(row.remote.size_bytes for row in rows)
-    return Rebuilt(len(made.partitions()), len(rows), size_bytes, old, differences)
+    return Rebuilt(len(catalog.partitions()), len(rows), size_bytes, old, differences)
 
 
 def _differences(old: Catalog, new: Catalog) -> Iterator[Difference]:
-    before, after = _of(old, CopyState.COPY_FINISHED), _of(new, CopyState.COPY_FINISHED)
-    under_way = {*_of(old, CopyState.COPY_STARTED), *_of(old, CopyState.DELETE_STARTED)}
-    for key, row in sorted({**after, **before}.items(), key=lambda one: (one[0][0], one[1].remote.base)):
+    before, after = _rows_by_key(old, CopyState.COPY_FINISHED), _rows_by_key(new, CopyState.COPY_FINISHED)
+    in_progress = {*_rows_by_key(old, CopyState.COPY_STARTED), *_rows_by_key(old, CopyState.DELETE_STARTED)}
+    for key, row in sorted({**after, **before}.items(), key=lambda item: (item[0][0], item[1].remote.base)):
         if key not in after:
             yield _difference(row, "not in the bucket")
-        elif key not in before and key not in under_way:
+        elif key not in before and key not in in_progress:
             yield _difference(row, "not in the catalog")
-        elif key in before and _facts(before[key]) != _facts(after[key]):
+        elif key in before and _compared_fields(before[key]) != _compared_fields(after[key]):
             yield _difference(after[key], "other sizes, offsets or keys in the catalog")
-        elif key in before and _checksums_differ(before[key], after[key]):
+        elif key in before and _checksums_differ(before[key].remote, after[key].remote):
             yield _difference(after[key], "other checksums in the catalog")
-        elif key in before and _has_new_etag(before[key], after[key]):
+        elif key in before and _has_new_etag(before[key].remote, after[key].remote):
             yield _difference(after[key], "new ETag; the content is checked at the next read")
 
 
-def _checksums_differ(old: CatalogSegment, new: CatalogSegment) -> bool:
-    pairs = ((old.remote.log_crc, new.remote.log_crc), (old.remote.indexes_crc, new.remote.indexes_crc))
-    return any(None not in pair and pair[0] != pair[1] for pair in pairs)
+def _checksums_differ(old: RemoteSegment, new: RemoteSegment) -> bool:
+    return _differ(old.log_crc, new.log_crc) or _differ(old.indexes_crc, new.indexes_crc)
 
 
-def _has_new_etag(old: CatalogSegment, new: CatalogSegment) -> bool:
-    pairs = ((old.remote.log_etag, new.remote.log_etag), (old.remote.indexes_etag, new.remote.indexes_etag))
-    return any(None not in pair and pair[0] != pair[1] for pair in pairs)
+def _has_new_etag(old: RemoteSegment, new: RemoteSegment) -> bool:
+    return _differ(old.log_etag, new.log_etag) or _differ(old.indexes_etag, new.indexes_etag)
+
+
+def _differ(old: object, new: object) -> bool:
+    return old is not None and new is not None and old != new
 
 
 def _clear_unchecked_etags(old: Catalog, new: Catalog) -> None:
@@ -115,9 +119,9 @@ def _clear_unchecked_etags(old: Catalog, new: Catalog) -> None:
 
     A listing does not prove that an object with a new ETag has the same content. Without an ETag, the next read checks.
     """
-    before = _of(old, CopyState.COPY_FINISHED)
+    before = _rows_by_key(old, CopyState.COPY_FINISHED)
     changed = []
-    for key, row in _of(new, CopyState.COPY_FINISHED).items():
+    for key, row in _rows_by_key(new, CopyState.COPY_FINISHED).items():
         listed, known = row.remote, before.get(key, row).remote
         confirmed = replace(
             listed,
@@ -129,11 +133,11 @@ def _clear_unchecked_etags(old: Catalog, new: Catalog) -> None:
     new.finished(*changed)
 
 
-def _of(catalog: Catalog, state: CopyState) -> dict[Key, CatalogSegment]:
+def _rows_by_key(catalog: Catalog, state: CopyState) -> dict[Key, CatalogSegment]:
     return {(row.remote.part, row.remote.segment_id): row for row in catalog.in_state(state)}
 
 
-def _facts(row: CatalogSegment) -> tuple[object, ...]:
+def _compared_fields(row: CatalogSegment) -> tuple[object, ...]:
     remote = row.remote
     return remote.base, remote.next_base, remote.size_bytes, remote.stored_bytes, remote.indexes_bytes, remote.key_id
 
@@ -144,8 +148,8 @@ def _difference(row: CatalogSegment, what: str) -> Difference:
 
 
 def _carry_over(old: Catalog, new: Catalog) -> None:
-    """Whose archive and which run it is, copies and deletes that are under way, offsets that went up to where nothing
-    is left to show it, and what the bucket has not been told yet."""
+    """Copy what the bucket cannot provide: the `meta` table, unfinished uploads and deletes, offsets that no segment
+    proves, and changes that are not published yet."""
     for key, value in old.facts().items():
         if key != GAPS:
             new.put(key, value)
@@ -158,17 +162,19 @@ def _carry_over(old: Catalog, new: Catalog) -> None:
             new.set_log_start(row.part, row.log_start)
     for topic in old.topics(dirty=True):
         new.set_topic(topic)
-    there = _of(new, CopyState.COPY_FINISHED)
-    for which, segment in _of(old, CopyState.COPY_STARTED).items():
-        if which not in there:
+    committed = _rows_by_key(new, CopyState.COPY_FINISHED)
+    for segment_key, segment in _rows_by_key(old, CopyState.COPY_STARTED).items():
+        if segment_key not in committed:
             new.started(segment)
     for segment in old.in_state(CopyState.DELETE_STARTED):
         new.deleting(segment, due_ms=segment.due_ms)
 
 
 def put_in_place(disk: Disk, new: Path, old: Path) -> Path | None:
-    """*new* becomes the catalog; where the old one lies now, if there was any. A start that is cut off in between finds
-    none, and makes it again. Raises OSError."""
+    """Replace *old* with *new*, and return the path to which the old catalog was moved, if any. Raises OSError.
+
+    After a crash in between there is no catalog, and the next startup rebuilds it.
+    """
     kept = set_aside(old, "before") if old.exists() else None
     disk.replace(new, old)
     disk.fsync_dir(old.parent)

@@ -1,8 +1,4 @@
-"""A committed segment that has lost nothing but its manifest is committed again: the catalog knows what stood in it.
-
-Only where the objects are the segment byte for byte: of others the manifest alone knew the chunks or the wrapped key.
-And only where the disk cannot copy it again, for that makes another segment of it. Blocking.
-"""
+"""Rewrites a missing manifest from the catalog."""
 
 from dataclasses import replace
 
@@ -17,25 +13,29 @@ from tierd.tiering.state import TierState
 
 
 def lacks_only_manifest(row: CatalogSegment, why: str, view: PartitionView) -> bool:
-    """*why*: what a LIST has shown to be wrong with it."""
+    """Return whether *why*, the fault that a listing found, can and should be repaired by rewriting the manifest.
+
+    The segment must be neither compressed nor encrypted, because only the manifest had the chunk index and the wrapped
+    key. If the local segment is intact, it is uploaded again instead.
+    """
     remote = row.remote
     plain = remote.size_bytes and remote.stored_bytes is None and remote.key_id is None
     if not plain or why != gone(remote.manifest_key) or row.released_ms is not None:
         return False
-    here = {(one.base, one.next_base): one.size_bytes for one in view.closed}
-    return here.get((remote.base, remote.next_base), 0) < remote.size_bytes
+    local_sizes = {(segment.base, segment.next_base): segment.size_bytes for segment in view.closed}
+    return local_sizes.get((remote.base, remote.next_base), 0) < remote.size_bytes
 
 
-def commit_again(state: TierState, row: CatalogSegment) -> None:
-    """Raises PreconditionFailed when there is a manifest after all, ClaimLost, RemoteUnavailable, RequestRefused."""
-    remote, run = row.remote, state.claim_status.run
+def commit_again(context: TierState, row: CatalogSegment) -> None:
+    """Blocking. Raises PreconditionFailed if the manifest exists, ClaimLost, RemoteUnavailable, RequestRefused."""
+    remote, run = row.remote, context.claim_status.run
     manifest = manifest_of(
-        remote, plain_chunks(remote.size_bytes), node_id=state.options.node_id, written_ms=state.clock.now_ms()
+        remote, plain_chunks(remote.size_bytes), node_id=context.options.node_id, written_ms=context.clock.now_ms()
     )
-    epoch = state.ownership.leader_epoch(remote.part)
+    epoch = context.ownership.leader_epoch(remote.part)
     owner = Ownership(epoch=epoch, incarnation=None if run is None else run.incarnation)
     raw = encode_manifest(manifest)
-    state.ownership.require_can_commit(remote.part, epoch)
-    store = state.bucket.store
+    context.ownership.require_can_commit(remote.part, epoch)
+    store = context.bucket.store
     store.put(remote.manifest_key, raw, crc32c=crc32c(raw), metadata=metadata_of(row, owner), if_none_match=True)
-    state.catalog.finished(replace(row, manifest_bytes=len(raw)))
+    context.catalog.finished(replace(row, manifest_bytes=len(raw)))

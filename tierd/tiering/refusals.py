@@ -1,7 +1,4 @@
-"""Deletes that the bucket refuses (denied, or locked until a time): kept over a restart, and told in words.
-
-What is refused stays and is tried again a day later (`deletion`, `sweep`).
-"""
+"""Records deletes that the bucket refused because of permissions or Object Lock. They are retried after a day."""
 
 import json
 import threading
@@ -17,120 +14,114 @@ from tierd.tiering.catalog import Catalog
 from tierd.tiering.lifecycle import CopyState
 from tierd.tiering.rows import CatalogSegment
 
-_KEPT = "refused_deletes"
+_META_KEY = "refused_deletes"
 REFUSED_AGAIN_MS = 86_400_000
-"""A delete that the bucket refuses is tried again after a day."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RefusedDelete:
-    """What could not be deleted in one place."""
+    """The refused deletes of one partition or of the sweep."""
 
     where: str
-    """Topic and partition; or that it was the sweep's."""
+    """"topic-partition", or "the sweep"."""
     objects: str
-    """What it is: so many segments, or leftovers."""
+    """A description such as "3 segments"."""
     bytes: int
     why: str
     until_ms: int | None
-    """Until when some of it is locked, where the bucket says so."""
+    """The end of the object lock, if the server reported it."""
     again_ms: int
-    """When it is tried again next."""
+    """The time of the next attempt."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Stuck:
-    """What the bucket has said of one batch."""
-
     key: str
     why: str
     until_ms: int | None
 
     @classmethod
     def of(cls, outcomes: Iterable[DeleteOutcome]) -> "Stuck | None":
-        """The first refusal among *outcomes*, and the latest time that any of them names."""
-        refused = [one for one in outcomes if one.refused is not None]
+        """Return the first refusal among *outcomes*, with the latest lock expiry of any of them."""
+        refused = [outcome for outcome in outcomes if outcome.refused is not None]
         if not refused:
             return None
-        until_ms = max((one.until_ms for one in refused if one.until_ms is not None), default=None)
+        until_ms = max((outcome.until_ms for outcome in refused if outcome.until_ms is not None), default=None)
         return cls(key=refused[0].key, why=refused[0].refused or "", until_ms=until_ms)
 
 
 class Refusals:
-    """Any thread."""
+    """Stored in the catalog. Thread-safe."""
 
     def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog
         self._lock = threading.Lock()
-        kept = json.loads(catalog.get(_KEPT) or "{}")
-        self._parts: dict[str, dict[str, Any]] = kept.get("parts", {})
-        """By partition: `due`, times at which its refused segments are due; `why`, `until_ms`."""
-        self._sweep: RefusedDelete | None = RefusedDelete(**kept["sweep"]) if kept.get("sweep") else None
+        stored = json.loads(catalog.get(_META_KEY) or "{}")
+        self._parts: dict[str, dict[str, Any]] = stored.get("parts", {})
+        """For each partition: `why`, `until_ms`, and in `due` the retry times that identify its refused segments."""
+        self._sweep: RefusedDelete | None = RefusedDelete(**stored["sweep"]) if stored.get("sweep") else None
 
-    def note(self, part: PartitionId, stuck: Stuck | None, due_ms: int) -> None:
-        """One batch of *part* was tried; None: all of it is gone."""
+    def note(self, part: PartitionId, refusal: Stuck | None, due_ms: int) -> None:
+        """Record the result of one batch of deletes. *refusal* is None if all succeeded."""
         with self._lock:
             known = self._parts.get(_name(part))
-            if stuck is None and known is None:
+            if refusal is None and known is None:
                 return
-            if stuck is not None:
+            if refusal is not None:
                 due = [] if known is None else known["due"]
-                self._parts[_name(part)] = {"due": [*due, due_ms], "why": stuck.why, "until_ms": stuck.until_ms}
-                still = {row.due_ms for row in self._waiting(part)}
-                self._parts[_name(part)]["due"] = sorted(still | {due_ms})
-            elif not self._waiting(part):
+                self._parts[_name(part)] = {"due": [*due, due_ms], "why": refusal.why, "until_ms": refusal.until_ms}
+                pending = {row.due_ms for row in self._refused_rows(part)}
+                self._parts[_name(part)]["due"] = sorted(pending | {due_ms})
+            elif not self._refused_rows(part):
                 del self._parts[_name(part)]
-            self._keep()
+            self._save()
 
     def note_sweep(self, swept: RefusedDelete | None) -> None:
-        """What the last sweep could not delete."""
         with self._lock:
             if swept != self._sweep:
                 self._sweep = swept
-                self._keep()
+                self._save()
 
     def known(self) -> list[RefusedDelete]:
-        """All that is refused now."""
         with self._lock:
-            found = [self._of(part) for part in map(_part, sorted(self._parts))]
-            return [one for one in (*found, self._sweep) if one is not None]
+            found = [self._summarize(part) for part in map(_part, sorted(self._parts))]
+            return [refused for refused in (*found, self._sweep) if refused is not None]
 
     def failures(self) -> list[Failure]:
-        """The refused deletes as archiving failures."""
         with self._lock:
             found = [] if self._sweep is None else [_failure(self._sweep, None, None)]
             for part in map(_part, sorted(self._parts)):
-                if (refused := self._of(part)) is not None:
+                if (refused := self._summarize(part)) is not None:
                     found.append(_failure(refused, refused.where.rpartition("-")[0], part.partition))
             return found
 
     def retry(self) -> None:
-        """All refused segments are due at once: somebody has asked for it."""
+        """Make all refused segments due now."""
         with self._lock:
             for part in map(_part, self._parts):
-                self._catalog.deleting(*self._waiting(part))
+                self._catalog.deleting(*self._refused_rows(part))
 
-    def _of(self, part: PartitionId) -> RefusedDelete | None:
-        facts, rows = self._parts[_name(part)], self._waiting(part)
+    def _summarize(self, part: PartitionId) -> RefusedDelete | None:
+        record, rows = self._parts[_name(part)], self._refused_rows(part)
         if not rows:
             return None
         return RefusedDelete(
             where=f"{rows[0].remote.topic}-{part.partition}",
             objects=f"{len(rows)} segments",
             bytes=sum(row.remote.size_bytes for row in rows),
-            why=facts["why"],
-            until_ms=facts["until_ms"],
+            why=record["why"],
+            until_ms=record["until_ms"],
             again_ms=min(row.due_ms for row in rows if row.due_ms is not None),
         )
 
-    def _waiting(self, part: PartitionId) -> Sequence[CatalogSegment]:
-        """Its refused segments: what lost against another copy waits, too, but for other times."""
+    def _refused_rows(self, part: PartitionId) -> Sequence[CatalogSegment]:
+        """Return the refused segments. Superseded segments are also DELETE_STARTED, but have other due times."""
         due = set(self._parts[_name(part)]["due"])
         return [row for row in self._catalog.segments(part, CopyState.DELETE_STARTED) if row.due_ms in due]
 
-    def _keep(self) -> None:
+    def _save(self) -> None:
         sweep = None if self._sweep is None else asdict(self._sweep)
-        self._catalog.put(_KEPT, json.dumps({"parts": self._parts, "sweep": sweep}))
+        self._catalog.put(_META_KEY, json.dumps({"parts": self._parts, "sweep": sweep}))
 
 
 def _failure(refused: RefusedDelete, topic: str | None, partition: int | None) -> Failure:

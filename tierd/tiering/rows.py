@@ -1,4 +1,4 @@
-"""Rows of the catalog: the schema, and the values to and from it. No queries here (see `catalog`)."""
+"""The catalog's SQLite schema and row types."""
 
 import json
 from dataclasses import dataclass
@@ -69,19 +69,19 @@ NO_LAYOUT = IndexLayout(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CatalogSegment:
-    """A remote segment with where its life stands."""
+    """A remote segment and its lifecycle state."""
 
     remote: RemoteSegment
     state: CopyState
     manifest_bytes: int = 0
-    """0 is unknown: its row comes from a head's entry alone."""
+    """0 if unknown, because the row was built from a head entry alone."""
     records: int | None = None
     owner_epoch: int | None = None
-    """Epoch of the run that copied it; None when unknown."""
+    """The epoch of the run that uploaded it, if known."""
     released_ms: int | None = None
-    """When log start passed it or its topic was deleted; its delete begins after the topic's delay."""
+    """When the log start offset passed it or its topic was deleted. It is deleted after `tierd.delete.delay.ms`."""
     due_ms: int | None = None
-    """Objects of a failed or losing copy are not touched before."""
+    """The earliest time at which a failed, superseded or refused segment is deleted."""
 
     @property
     def has_all_records(self) -> bool:
@@ -106,7 +106,7 @@ class CatalogPartition:
 
 
 def to_row(segment: CatalogSegment) -> tuple[Any, ...]:
-    """Values in the order of COLUMNS."""
+    """Return the values in the order of COLUMNS."""
     remote = segment.remote
     return (
         remote.part.topic_id.raw,
@@ -128,7 +128,7 @@ def to_row(segment: CatalogSegment) -> tuple[Any, ...]:
         remote.largest_timestamp_ms,
         remote.largest_timestamp_offset,
         remote.append_ms,
-        json.dumps([[one.epoch, one.start] for one in remote.epochs]),
+        json.dumps([[entry.epoch, entry.start] for entry in remote.epochs]),
         segment.records,
         segment.owner_epoch,
         segment.released_ms,
@@ -139,7 +139,6 @@ def to_row(segment: CatalogSegment) -> tuple[Any, ...]:
 
 
 def from_row(row: tuple[Any, ...]) -> CatalogSegment:
-    """The inverse of `to_row`."""
     remote = RemoteSegment(
         part=PartitionId(Uuid(row[0]), row[1]),
         topic=row[6],
@@ -173,7 +172,7 @@ def from_row(row: tuple[Any, ...]) -> CatalogSegment:
 
 
 def dump_layout(layout: IndexLayout) -> str:
-    """Five [start, stop] pairs in the order of the object; null for no transaction index."""
+    """Encode five [start, stop] pairs in object order. The last is null if there is no transaction index."""
     parts = (layout.offset, layout.timestamp, layout.producer_snapshot, layout.leader_epoch, layout.transaction)
     return json.dumps([None if part is None else [part.start, part.stop] for part in parts])
 

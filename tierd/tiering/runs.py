@@ -1,4 +1,7 @@
-"""This run of the daemon, as the catalog notes it and the bucket's claim says it: its epoch, and where it begins."""
+"""The record of a run, which is one daemon lifetime: its leader epoch and its first append offset in each partition.
+
+The catalog stores it, and the claim publishes it. It determines which segments of earlier runs are superseded.
+"""
 
 import json
 from collections.abc import Collection, Iterable
@@ -7,6 +10,7 @@ from dataclasses import dataclass, replace
 from tierd.base.ids import PartitionId, Uuid
 from tierd.config.resolve import is_internal
 from tierd.remote import owner
+from tierd.remote.failures import error_text, printable
 from tierd.remote.owner import OwnerClaim, TopicStart
 from tierd.tiering.catalog import HELD_EPOCH, Catalog
 from tierd.tiering.divergence import add_unclaimed, forget_unclaimed
@@ -14,21 +18,21 @@ from tierd.tiering.opening import Surveyed
 from tierd.tiering.options import OpenRequest
 
 _LAST, _RUN = "last_epoch", "run"
-_FAR = 1_000
-"""Starts that a lost catalog may have known of."""
+_EPOCH_MARGIN = 1_000
+"""Added to the epoch if the catalog was lost, to exceed the epochs of any runs that it may have recorded."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Run:
-    """This run's epoch and first appends, the same however often the tierer is started again."""
+    """It stays the same when only the tierer process is restarted."""
 
     epoch: int
     incarnation: Uuid
     topics: tuple[TopicStart, ...]
     held: bool = False
-    """The claim was in the bucket once; from then on copies of this run lie above its first appends."""
+    """Whether its claim has been written. From then on, its own uploads may extend past its first appends."""
     waiting: tuple[PartitionId, ...] = ()
-    """Nobody could say how far the bucket is with these: nothing is appended before it has answered."""
+    """Partitions whose remote end offset is unknown. They reject appends until the bucket responds."""
 
 
 def new_run(
@@ -39,17 +43,18 @@ def new_run(
     waiting: Iterable[PartitionId] = (),
     outside: Collection[PartitionId] = (),
 ) -> Run:
-    """Epoch above every known one; first appends at the larger of log end and copied end. Noted in the catalog.
+    """Create and save a run whose epoch exceeds all known ones.
 
-    *outside*: partitions whose local log is given up for what the bucket has. *waiting*: those of which only the
-    bucket knows; it may know later epochs, too, so one is taken that lies far above them.
+    Each first append is the larger of the local and the remote end offset, or the remote one for the diverged
+    partitions in *outside*. If any partitions are *waiting*, the bucket may have unknown epochs, so a much higher epoch
+    is chosen.
     """
     waiting = tuple(waiting)
     last = catalog.get(_LAST)
     in_logs = [request.local_epoch, *(_copied_epochs(catalog) if request.lost_host else ())]
     epoch = owner.next_epoch([claim.epoch for claim in claims], None if last is None else int(last), in_logs)
     run = Run(
-        epoch=epoch + (_FAR if waiting else 0),
+        epoch=epoch + (_EPOCH_MARGIN if waiting else 0),
         incarnation=request.identity.incarnation,
         topics=_first_appends(catalog, request, outside),
         waiting=waiting,
@@ -59,15 +64,15 @@ def new_run(
 
 
 def _copied_epochs(catalog: Catalog) -> list[int]:
-    """The last leader epoch of each partition in the bucket: where no disk says it."""
+    """Return the last leader epoch of each partition in the bucket, for a recovery without local logs."""
     found = (catalog.remote_partition(row.part).leader_epoch for row in catalog.partitions())
     return [epoch for epoch in found if epoch is not None]
 
 
 def unvouched(catalog: Catalog, request: OpenRequest) -> list[PartitionId]:
-    """Tiered partitions of which the catalog knows nothing: a lost one, or data that comes from elsewhere.
+    """Return the tiered partitions that are not in the catalog, because it was lost or the data came from elsewhere.
 
-    The bucket may have more of them than the disk, and an offset must not be given out twice.
+    The bucket may be ahead of the disk for these, and an offset must never be assigned twice.
     """
     return [
         view.id for view in request.views if view.settings.remote_storage_enable and catalog.partition(view.id) is None
@@ -75,7 +80,7 @@ def unvouched(catalog: Catalog, request: OpenRequest) -> list[PartitionId]:
 
 
 def vouched(run: Run, catalog: Catalog, request: OpenRequest) -> Run:
-    """The bucket has answered, and nothing was appended to what waited for that: it begins behind the copied end."""
+    """Set the first appends of the waiting partitions, now that their remote end offsets are known."""
     known = {start.topic_id: start for start in run.topics}
     waiting: dict[Uuid, list[int]] = {}
     for part in run.waiting:
@@ -91,22 +96,25 @@ def vouched(run: Run, catalog: Catalog, request: OpenRequest) -> Run:
 
 
 def remember_unclaimed(catalog: Catalog, incarnation: Uuid) -> None:
-    """What the run before this one may have written without ever having the bucket. Before `new_run`."""
+    """Record the previous run's first appends if it never held its claim. Call it before `new_run`."""
     raw = catalog.get(_RUN)
     before = None if raw is None else _parse(raw)
     if before is None or before.held or before.incarnation == incarnation:
         return
-    noted = {start.topic_id: start.first_append for start in before.topics}
-    firsts = {PartitionId(topic_id, number): first for topic_id, by in noted.items() for number, first in by.items()}
+    recorded = {start.topic_id: start.first_append for start in before.topics}
+    firsts = {
+        PartitionId(topic_id, number): first
+        for topic_id, offsets in recorded.items()
+        for number, first in offsets.items()
+    }
     for row in catalog.partitions():
-        if row.part.topic_id in noted:
-            firsts.setdefault(row.part, 0)  # not noted: it began with the run's records
+        if row.part.topic_id in recorded:
+            firsts.setdefault(row.part, 0)  # an omitted first append is 0
     add_unclaimed(catalog, firsts)
 
 
 NEVER = 2**63 - 1
-"""The first append of a run to a partition whose directory is offline: records of earlier runs there still count,
-also those that nobody has seen, when it is back."""
+"""The first append to an offline partition. It supersedes nothing, so all its records stay valid when it returns."""
 
 
 def _first_appends(
@@ -151,7 +159,7 @@ def note_run(catalog: Catalog, run: Run) -> None:
 
 
 def noted_run(catalog: Catalog, incarnation: Uuid) -> Run | None:
-    """The run of this incarnation, when the catalog was there when it began."""
+    """Return the saved run if it belongs to *incarnation*."""
     raw = catalog.get(_RUN)
     run = None if raw is None else _parse(raw)
     return None if run is None or run.incarnation != incarnation else run
@@ -184,9 +192,9 @@ def claim_of(run: Run, request: OpenRequest, now_ms: int) -> OwnerClaim:
     )
 
 
-def why_lost(run: Run, surveyed: Surveyed, catalog: Catalog, request: OpenRequest) -> str | None:
-    """Why a run that began while the bucket was silent cannot have it; None when it can."""
-    newest = surveyed.newest
+def why_lost(run: Run, reconciliation: Surveyed, catalog: Catalog, request: OpenRequest) -> str | None:
+    """Return why a run that started while the bucket was unreachable cannot claim it, or None if it can."""
+    newest = reconciliation.newest
     if newest is not None and newest.incarnation != run.incarnation:
         foreign = owner.is_foreign(newest, request.identity.holder)
         if newest.epoch >= run.epoch or (foreign and not request.recover):
@@ -197,5 +205,12 @@ def why_lost(run: Run, surveyed: Surveyed, catalog: Catalog, request: OpenReques
     for row in catalog.partitions():
         first = claim.first_append(row.part)
         if first is not None and row.copied_to is not None and row.copied_to > first:
-            return f"{row.topic}-{row.part.partition}: the bucket ends at {row.copied_to}, this run began at {first}"
+            return (
+                f"{row.topic}-{row.part.partition}: the bucket has offsets up to {row.copied_to}, but this run "
+                f"started appending at {first}"
+            )
     return None
+
+
+def pending_detail(url: str, error: BaseException) -> str:
+    return f"cannot claim {url}: {printable(error_text(error))}"

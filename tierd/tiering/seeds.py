@@ -1,4 +1,4 @@
-"""What a log that begins anew at the copied end has to remember: producers and leader epochs, out of the bucket."""
+"""Restores the seed (producer state and leader epochs) from the bucket, for a log that restarts at the remote end."""
 
 import logging
 from collections.abc import Callable, Iterable, Sequence
@@ -22,20 +22,20 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-_REPLAYED = 3
-"""Most segments that are read whole in the place of their snapshots."""
+_MAX_REPLAYED_SEGMENTS = 3
+"""The maximum number of segments to replay when their producer snapshots are lost."""
 
 
 def seed_of(bucket: Bucket, segments: Sequence[RemoteSegment]) -> Seed:
-    """At the end of *segments*, all that are committed of a partition, ascending: from the last one that has objects.
-    Where its snapshot is lost or damaged, from an earlier one and the batches since. Blocking.
+    """Return the state at the end of *segments*, which are all committed segments of a partition, ascending.
 
-    Raises RemoteUnavailable; KeyMissing, which is one, too; ObjectArchived.
+    If the last snapshot is missing or corrupt, replay the batches since an earlier one. Blocking. Raises
+    RemoteUnavailable (including KeyMissing) and ObjectArchived.
     """
     with_objects = [segment for segment in segments if segment.size_bytes]
     entries: list[ProducerEntry] = []
     since: list[RemoteSegment] = []
-    for segment in reversed(with_objects[-_REPLAYED:]):
+    for segment in reversed(with_objects[-_MAX_REPLAYED_SEGMENTS:]):
         seed = _unless_lost(partial(read_seed, bucket, segment))
         if seed is not None and not since:
             return seed
@@ -44,16 +44,16 @@ def seed_of(bucket: Bucket, segments: Sequence[RemoteSegment]) -> Seed:
             break
         since.insert(0, segment)
     for segment in since:
-        entries = _unless_lost(partial(reread, partial(_replayed, bucket, segment, entries))) or entries
+        entries = _unless_lost(partial(reread, partial(_replay_segment, bucket, segment, entries))) or entries
     return seed_from(entries, with_objects)
 
 
 def seed_from(producers: Iterable[ProducerEntry], segments: Sequence[RemoteSegment]) -> Seed:
-    """With the epochs that the segments' manifests say."""
+    """Build a seed from *producers* and the leader epochs in the segments' manifests."""
     starts: dict[int, int] = {}
     for segment in segments:
-        for one in segment.epochs:
-            starts.setdefault(one.epoch, one.start)
+        for entry in segment.epochs:
+            starts.setdefault(entry.epoch, entry.start)
     epochs = [EpochEntry(epoch, start) for epoch, start in sorted(starts.items())]
     return Seed(snapshot=encode_snapshot(list(producers)), leader_epochs=encode_epochs(epochs))
 
@@ -64,17 +64,16 @@ def _unless_lost(read: Callable[[], T]) -> T | None:
     except ObjectArchived:
         raise
     except (NotFound, RequestRefused, CorruptFile) as error:
-        log.error("what an object knew of earlier producers is lost: %s", error)
+        log.error("cannot restore producer state from a remote segment: %s", error)
         return None
 
 
-def _replayed(bucket: Bucket, segment: RemoteSegment, before: Iterable[ProducerEntry]) -> list[ProducerEntry]:
+def _replay_segment(bucket: Bucket, segment: RemoteSegment, before: Iterable[ProducerEntry]) -> list[ProducerEntry]:
     return replayed(Producers.from_entries(before, 0), remote_batches(bucket, segment)).entries()
 
 
 def read_seed(bucket: Bucket, last: RemoteSegment) -> Seed:
-    """What *last*, which has objects, carries of its end. Raises CorruptFile when it does not parse, KeyMissing, and
-    what the store raises."""
+    """Read the seed in the `.indexes` object of *last*. Raises CorruptFile, KeyMissing and the store's errors."""
     return reread(partial(_read_once, bucket, last))
 
 
@@ -82,7 +81,9 @@ def _read_once(bucket: Bucket, last: RemoteSegment) -> Seed:
     snapshot, epochs = last.layout.producer_snapshot, last.layout.leader_epoch
     raw = bucket.store.get(last.indexes_key, snapshot.start, epochs.stop)
     if len(raw) != epochs.stop - snapshot.start:
-        raise CorruptFile(last.indexes_key, snapshot.start + len(raw), f"it ends here, not at {epochs.stop}")
+        raise CorruptFile(
+            last.indexes_key, snapshot.start + len(raw), f"object is truncated; expected at least {epochs.stop} bytes"
+        )
     found = Seed(snapshot=raw[: snapshot.length], leader_epochs=raw[epochs.start - snapshot.start :])
     if last.key_id is not None:
         key = last.manifest_key

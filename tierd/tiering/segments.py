@@ -1,7 +1,4 @@
-"""What remote reads see of the catalog: committed segments and the look-ups over them.
-
-`catalog.Catalog` is the SegmentSource of a running tierer; `reader/` is written against this module alone.
-"""
+"""The description of a remote segment, and the interfaces between the catalog, the remote reader and the tierer."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -19,42 +16,41 @@ class RemoteSegment:
 
     part: PartitionId
     topic: str
-    """The topic's name when it was copied; part of the key."""
+    """The topic's name at upload time. It is part of the key."""
     base: int
     next_base: int
     segment_id: Uuid
     stem: str
-    """The key of its three objects without their suffix, the prefix included."""
+    """The full key of its three objects, without the suffix."""
     size_bytes: int
-    """Of the local file. 0: the range is empty and no object exists."""
+    """The size of the local file. An empty segment has no objects."""
     indexes_bytes: int
     log_etag: str | None
-    """A hint (see `etags`). None when unknown: the content is checked before the first read."""
+    """A hint (see `etag_check`). If it is None, the content is checked before the first read."""
     indexes_etag: str | None
     log_crc: int | None
-    """CRC-32C of the whole object; None when nobody recorded it."""
+    """The CRC-32C of the whole object, if it was recorded."""
     indexes_crc: int | None
     layout: IndexLayout
     largest_timestamp_ms: int | None
     largest_timestamp_offset: int | None
-    """Offset of the first record with the largest timestamp; None when unknown."""
+    """The offset of the first record with the largest timestamp, if known."""
     append_ms: int
-    """Wall clock of the last append."""
+    """The wall clock time of the last append."""
     epochs: tuple[EpochStart, ...]
-    """Leader epochs in the segment, starts clipped to `base`."""
+    """The leader epochs in the segment, with start offsets clipped to `base`."""
     stored_bytes: int | None = None
-    """Of the `.log` object when it is compressed or encrypted; None: it is the local file byte for byte."""
+    """The size of the `.log` object if it is compressed or encrypted. None if it is identical to the local file."""
     key_id: str | None = None
-    """The key under which the objects are encrypted."""
+    """The id of the encryption key."""
 
     @property
     def log_bytes(self) -> int:
-        """Of the `.log` object."""
+        """The size of the `.log` object."""
         return self.size_bytes if self.stored_bytes is None else self.stored_bytes
 
     @property
     def view(self) -> SegmentView:
-        """As planners see it."""
         return SegmentView(
             base=self.base,
             next_base=self.next_base,
@@ -77,26 +73,26 @@ class RemoteSegment:
 
 
 class SegmentSource(Protocol):
-    """Look-ups over committed, readable segments. Any thread; each call is one short query.
+    """Looks up committed segments; the catalog implements it. Thread-safe, with one short query per call.
 
-    A segment whose delete has begun is not found. Should two overlap, the one with the higher base is preferred.
+    Segments whose deletion has started are not returned. If two overlap, the higher base offset is preferred.
     """
 
     def covering(self, part: PartitionId, offset: int) -> RemoteSegment | None:
-        """The segment with base <= *offset* < next_base."""
+        """Return the segment with base <= *offset* < next_base."""
 
     def next_after(self, part: PartitionId, offset: int) -> RemoteSegment | None:
-        """The first segment with base >= *offset* (pass a segment's `next_base` to go on behind it)."""
+        """Return the first segment with base >= *offset*. Pass a segment's `next_base` to get its successor."""
 
     def in_range(self, part: PartitionId, start: int, stop: int) -> Sequence[RemoteSegment]:
-        """Segments that share an offset with [start, stop), ascending."""
+        """Return the segments that overlap [start, stop), ascending."""
 
 
 class RemoteReads(Protocol):
-    """What the tierer needs of `reader.RemoteReader`; semantics as `broker.ports.RemoteTier`. Event loop only.
+    """The tierer's interface to `RemoteReader`, with the semantics of the broker's `RemoteTier`. Event loop only.
 
-    The spans of a LogSlice are cache files of the reader: their descriptors stay open and their bytes stay
-    pinned until `release`, which the process calls when the broker has sent them.
+    A returned LogSlice refers to cache files. They stay open and cached until the broker has sent them and the slice is
+    released.
     """
 
     async def read(self, part: PartitionId, offset: int, *, max_bytes: int, stop: int, committed: bool) -> LogSlice: ...
@@ -108,6 +104,6 @@ class RemoteReads(Protocol):
     async def largest_timestamp(self, part: PartitionId, *, start: int, stop: int) -> TimestampOffset | None: ...
 
     def forget(self, segment_id: Uuid) -> None:
-        """The segment's delete has begun: drop what is cached of it and not in use."""
+        """Drop the unused cache entries of a segment that is being deleted."""
 
     async def close(self) -> None: ...

@@ -1,4 +1,4 @@
-"""What became of a copy that was cut off between its first byte and the catalog's last word. Blocking."""
+"""Determines whether an interrupted upload was committed. Blocking."""
 
 from tierd.base.clock import Clock
 from tierd.remote.keys import SegmentName
@@ -10,9 +10,10 @@ from tierd.tiering.rows import CatalogSegment
 
 
 def settle(bucket: Bucket, catalog: Catalog, clock: Clock, row: CatalogSegment, settle_ms: int) -> CopyState:
-    """Decide about a COPY_STARTED row that nobody has in hand: committed when its manifest is there and all fits.
+    """Resolve a COPY_STARTED row whose upload is no longer running. It is committed if a matching manifest exists.
 
-    Else its objects go once no request for them can still land: *settle_ms* from now. Raises RemoteUnavailable.
+    Otherwise its objects are deleted after *settle_ms*, when no request can still take effect. Raises
+    RemoteUnavailable.
     """
     remote = row.remote
     name = SegmentName(remote.topic, remote.part.topic_id, remote.part.partition, remote.base, remote.segment_id)

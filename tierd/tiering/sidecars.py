@@ -1,6 +1,6 @@
-"""The index files that go into a segment's `.indexes`: the local ones, and what is missing or broken made anew.
+"""Collects the index files for a segment's `.indexes` object, and rebuilds those that are missing or corrupt.
 
-The originals are trimmed and checked against the segment; a rebuild follows storage/FORMAT.md, "Offset index".
+Local files are trimmed and checked against the segment. A rebuild follows storage/FORMAT.md, "Offset index".
 """
 
 import os
@@ -32,27 +32,29 @@ EPOCHS_FILE = "leader-epoch-checkpoint"
 class Sidecars:
     files: IndexFiles
     epochs: tuple[EpochStart, ...]
-    """Those in the segment, starts clipped to its base."""
+    """The leader epochs in the segment, with start offsets clipped to its base."""
 
 
-def load(view: PartitionView, segment: SegmentView, walked: SegmentWalker) -> Sidecars:
-    """All index files of a closed segment whose batches *walked* has seen. Blocking; raises CorruptFile or OSError."""
-    offset, timestamp = _sparse(view, segment, walked)
-    entries = _epochs(view.directory, segment, walked, view.log_start)
+def load(view: PartitionView, segment: SegmentView, validator: SegmentWalker) -> Sidecars:
+    """Load the indexes of a closed segment that *validator* has read. Blocking. Raises CorruptFile, OSError."""
+    offset, timestamp = _offset_and_time_indexes(view, segment, validator)
+    entries = _leader_epochs(view.directory, segment, validator, view.log_start)
     return Sidecars(
         IndexFiles(
             offset=offset,
             timestamp=timestamp,
             producer_snapshot=snapshot_at(view.directory, view.closed, segment.next_base),
             leader_epoch=encode_epochs(entries),
-            transaction=_transactions(view.directory, segment, walked),
+            transaction=_transaction_index(view.directory, segment, validator),
         ),
         _clip(entries, segment),
     )
 
 
-def _sparse(view: PartitionView, segment: SegmentView, walked: SegmentWalker) -> tuple[bytes, bytes]:
-    """Offset and time index without padding; both made anew when either is missing or does not fit."""
+def _offset_and_time_indexes(
+    view: PartitionView, segment: SegmentView, validator: SegmentWalker
+) -> tuple[bytes, bytes]:
+    """Return the offset and time indexes without padding. Rebuild both if either is missing or inconsistent."""
     directory, base = view.directory, segment.base
     index, time_index = (directory / name(base) for name in (names.index_file, names.time_index_file))
     try:
@@ -60,15 +62,15 @@ def _sparse(view: PartitionView, segment: SegmentView, walked: SegmentWalker) ->
         times = TimeEntries.from_bytes(time_index.read_bytes(), base, str(time_index), segment.next_base)
     except (FileNotFoundError, CorruptFile):
         offset, timestamp = rebuild(directory, segment, view.settings.index_interval_bytes)
-        return offset, timestamp + _entry_after_log(time_index, segment, walked)
+        return offset, timestamp + _entry_after_log(time_index, segment, validator)
     beyond = len(offsets) and base + offsets.relatives[-1] >= segment.next_base
-    has_timestamps = walked.largest_ms is not None and walked.largest_ms >= 0
+    has_timestamps = validator.largest_ms is not None and validator.largest_ms >= 0
     if beyond or (has_timestamps and not len(times)):
         return rebuild(directory, segment, view.settings.index_interval_bytes)
     return offsets.to_bytes(), times.to_bytes()
 
 
-def _entry_after_log(time_index: Path, segment: SegmentView, walked: SegmentWalker) -> bytes:
+def _entry_after_log(time_index: Path, segment: SegmentView, validator: SegmentWalker) -> bytes:
     """The last entry of the original time index, if it refers to a record after the last batch.
 
     It proves that the log was truncated, so a rebuilt index keeps it for `verify`.
@@ -77,13 +79,13 @@ def _entry_after_log(time_index: Path, segment: SegmentView, walked: SegmentWalk
         last = TimeEntries.from_bytes(time_index.read_bytes(), segment.base, "", segment.next_base).last
     except (FileNotFoundError, CorruptFile):
         return b""
-    if last is None or last[1] < walked.next_offset or last[0] <= max(walked.largest_ms or 0, 0):
+    if last is None or last[1] < validator.next_offset or last[0] <= max(validator.largest_ms or 0, 0):
         return b""
     return encode_time_entry(*last, segment.base)
 
 
-class _Builder:
-    """Entries as the writer would make them (storage/FORMAT.md, "Offset index")."""
+class _IndexBuilder:
+    """Builds the same index entries as the log writer."""
 
     def __init__(self, base: int, interval_bytes: int) -> None:
         self._base = base
@@ -105,16 +107,16 @@ class _Builder:
         self._since += header.size_bytes
 
     def close(self) -> None:
-        """Add the running pair to the time index if it is above its last entry."""
+        """Add the largest timestamp so far to the time index, unless it is already there."""
         if self._running is not None and self._running[0] > self._last_ms:
             self.times += encode_time_entry(*self._running, self._base)
             self._last_ms = self._running[0]
 
 
 def rebuild(directory: Path, segment: SegmentView, interval_bytes: int) -> tuple[bytes, bytes]:
-    """Offset and time index out of the batches."""
+    """Build the offset and time indexes from the segment's batches."""
     path = directory / names.log_file(segment.base)
-    builder = _Builder(segment.base, interval_bytes)
+    builder = _IndexBuilder(segment.base, interval_bytes)
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         walk_file(fd, segment.size_bytes, SegmentWalker(segment.base, segment.next_base, str(path), builder.add))
@@ -124,21 +126,23 @@ def rebuild(directory: Path, segment: SegmentView, interval_bytes: int) -> tuple
     return bytes(builder.offsets), bytes(builder.times)
 
 
-def _transactions(directory: Path, segment: SegmentView, walked: SegmentWalker) -> bytes | None:
-    """The transaction index, made anew when it is damaged or says nothing of an abort that the segment holds: with it
-    in the bucket aborted records would show. Raises CorruptFile when the log does not tell either."""
+def _transaction_index(directory: Path, segment: SegmentView, validator: SegmentWalker) -> bytes | None:
+    """Return the transaction index. Rebuild it if it is corrupt or lacks an abort, which would expose aborted records.
+
+    Raise CorruptFile if it cannot be rebuilt from the log.
+    """
     known = _known_aborts(directory, segment)
     markers = {entry.marker_offset for entry in known or ()}
-    if known is None or _aborts_beside(directory, segment, walked, markers):
+    if known is None or _has_unindexed_abort(directory, segment, validator, markers):
         found = find_aborted(directory, segment.base, segment.size_bytes)
-        # Compaction leaves markers whose records are gone: only the file tells of them, or nobody, and it is all one.
+        # Compaction can remove an aborted transaction's records and keep its marker. Only the file has such entries.
         merged = {entry.marker_offset: entry for entry in [*found, *(known or ())]}
         known = [merged[marker] for marker in sorted(merged)]
     return encode_txn_index(known) or None
 
 
 def _known_aborts(directory: Path, segment: SegmentView) -> list[AbortedEntry] | None:
-    """What the file says; None when it is damaged."""
+    """Read the transaction index. Return None if it is corrupt."""
     path = directory / names.txn_index_file(segment.base)
     try:
         entries = AbortedEntries.from_bytes(path.read_bytes(), segment.base, str(path), segment.next_base)
@@ -149,13 +153,12 @@ def _known_aborts(directory: Path, segment: SegmentView) -> list[AbortedEntry] |
     return list(entries.since(segment.base))
 
 
-def _aborts_beside(directory: Path, segment: SegmentView, walked: SegmentWalker, known: set[int]) -> bool:
-    """Whether the segment holds an abort whose marker is not *known*. One of a transaction that
-    wrote nothing may be, too."""
+def _has_unindexed_abort(directory: Path, segment: SegmentView, validator: SegmentWalker, known: set[int]) -> bool:
+    """Return whether the segment has an abort marker that is not in *known*, possibly of an empty transaction."""
     path = directory / names.log_file(segment.base)
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        for offset, position in zip(walked.controls[::2], walked.controls[1::2], strict=True):
+        for offset, position in zip(validator.controls[::2], validator.controls[1::2], strict=True):
             if offset in known:
                 continue
             header = parse_header(os.pread(fd, HEADER_BYTES, position), 0, str(path))
@@ -163,7 +166,7 @@ def _aborts_beside(directory: Path, segment: SegmentView, walked: SegmentWalker,
             try:
                 kind, _ = parse_control(next(iter_records(batch, header, str(path))))
             except (CorruptFile, StopIteration):
-                continue  # nobody knows what it is (storage/replay.py)
+                continue  # an unparsable control batch is ignored, as in log recovery
             if kind == ControlType.ABORT:
                 return True
         return False
@@ -171,23 +174,24 @@ def _aborts_beside(directory: Path, segment: SegmentView, walked: SegmentWalker,
         os.close(fd)
 
 
-def _epochs(directory: Path, segment: SegmentView, walked: SegmentWalker, log_start: int) -> list[EpochEntry]:
-    """All entries that begin before the segment's end; those of the batches where the file has none."""
+def _leader_epochs(directory: Path, segment: SegmentView, validator: SegmentWalker, log_start: int) -> list[EpochEntry]:
+    """Return the checkpoint's epochs that start before the segment ends. Use the batches' epochs where it lacks
+    them."""
     try:
         raw = (directory / EPOCHS_FILE).read_bytes()
-        entries = [one for one in parse_epochs(raw, EPOCHS_FILE) if one.start_offset < segment.next_base]
+        entries = [epoch for epoch in parse_epochs(raw, EPOCHS_FILE) if epoch.start_offset < segment.next_base]
     except (FileNotFoundError, CorruptFile):
         entries = []
     known = {entry.epoch: entry.start_offset for entry in entries}
-    # A Kafka broker forgets the epochs below its own log start, which is not the archive's.
-    if all(seen.epoch in known and known[seen.epoch] <= max(seen.start, log_start) for seen in walked.epochs):
+    # Kafka drops the epochs below its own log start offset, which can be higher than the archive's.
+    if all(seen.epoch in known and known[seen.epoch] <= max(seen.start, log_start) for seen in validator.epochs):
         return entries
-    before = [entry for entry in entries if entry.epoch < walked.epochs[0].epoch]
-    return before + [EpochEntry(seen.epoch, seen.start) for seen in walked.epochs]
+    before = [entry for entry in entries if entry.epoch < validator.epochs[0].epoch]
+    return before + [EpochEntry(seen.epoch, seen.start) for seen in validator.epochs]
 
 
 def _clip(entries: list[EpochEntry], segment: SegmentView) -> tuple[EpochStart, ...]:
-    """Entries that hold an offset of the segment, starts not below its base."""
+    """Return the epochs that overlap the segment, with start offsets clipped to its base."""
     if not entries:
         return ()
     ends = [entry.start_offset for entry in entries[1:]] + [segment.next_base]

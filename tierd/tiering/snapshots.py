@@ -1,6 +1,6 @@
-"""Makes the producer snapshot at a segment's end when its file is missing: replay from the newest one that is there.
+"""Provides the producer snapshot at the end of a segment, by replaying batches if its file is missing.
 
-Rules: FORMAT.md, "Producer snapshot". A producer's last batch and its open transaction are all that a snapshot keeps.
+A snapshot has each producer's last batch and open transaction (storage/FORMAT.md, "Producer snapshot").
 """
 
 import os
@@ -18,14 +18,11 @@ from tierd.tiering.walk import BatchAt, SegmentWalker, walk_file
 
 
 def snapshot_at(directory: Path, closed: Iterable[SegmentView], offset: int) -> bytes:
-    """The snapshot at *offset*, the end of one of the *closed* segments: its file, or made from those before it.
-
-    Raises CorruptFile when a segment that has to be replayed is broken.
-    """
-    kept = _read(directory, offset)
-    if kept is not None:
-        return kept
-    below = [segment for segment in sorted(closed, key=lambda one: one.base) if segment.next_base <= offset]
+    """Return the snapshot at *offset*, the end of a *closed* segment. Raise CorruptFile if a replay fails."""
+    stored = _read(directory, offset)
+    if stored is not None:
+        return stored
+    below = [segment for segment in sorted(closed, key=lambda candidate: candidate.base) if segment.next_base <= offset]
     replayed: list[SegmentView] = []
     producers = Producers()
     while below:
@@ -40,7 +37,7 @@ def snapshot_at(directory: Path, closed: Iterable[SegmentView], offset: int) -> 
 
 
 def replay(directory: Path, segment: SegmentView, producers: Producers) -> None:
-    """Bring *producers* from the segment's base to its end."""
+    """Apply the segment's batches to *producers*."""
     path = directory / names.log_file(segment.base)
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
@@ -53,7 +50,7 @@ def replay(directory: Path, segment: SegmentView, producers: Producers) -> None:
 
 
 def _read(directory: Path, offset: int) -> bytes | None:
-    """A snapshot file that parses; one that does not counts as missing."""
+    """Return the snapshot file's content, or None if it is missing or corrupt."""
     path = directory / names.snapshot_file(offset)
     try:
         raw = path.read_bytes()

@@ -34,75 +34,74 @@ log = logging.getLogger(__name__)
 class SpaceReclaimer:
     """Event loop thread only."""
 
-    def __init__(self, state: TierState, retention: Retention, publisher: Publisher) -> None:
-        self._state = state
+    def __init__(self, context: TierState, retention: Retention, publisher: Publisher) -> None:
+        self._context = context
         self._retention = retention
         self._publisher = publisher
 
     async def tick(self) -> None:
         """Delete expired segments if the bucket is full. Raises the errors of the ownership check."""
-        state, epoch = self._state, self._owner_epoch()
-        if epoch is None or state.guard.trouble(state.bucket.store.now_ms()) is not None:
+        context, epoch = self._context, self._owner_epoch()
+        if epoch is None or context.guard.trouble(context.bucket.store.now_ms()) is not None:
             return
-        for part in list(state.views):
+        for part in list(context.views):
             try:
                 await self._reclaim(part, epoch)
             except ClaimLost:
                 return  # the regular ownership check, or the pending claim, finds the other owner as well
             except TierdError as error:
-                log.warning(
-                    "cannot free space in the bucket: %s", error, extra={"partition": state.views.name_of(part)}
-                )
-                state.partition_failed(Operation.DELETE, error, part)
+                name = context.views.name_of(part)
+                log.warning("cannot free space in the bucket: %s", error, extra={"partition": name})
+                context.partition_failed(Operation.DELETE, error, part)
 
     def _owner_epoch(self) -> int | None:
         """The epoch that must still be the bucket's newest. None unless the bucket is known to be full."""
-        state = self._state
-        if state.node is not None:
+        context = self._context
+        if context.node is not None:
             return None  # in watch mode, the conditional write of the head is the only fencing
-        if state.claim.state is ClaimState.PENDING:
-            return state.claim_status.full_bucket_epoch
-        return state.claim.epoch if state.held and isinstance(self._publisher.last_error, BucketFull) else None
+        if context.claim.state is ClaimState.PENDING:
+            return context.claim_status.full_bucket_epoch
+        return context.claim.epoch if context.held and isinstance(self._publisher.last_error, BucketFull) else None
 
     async def _reclaim(self, part: PartitionId, epoch: int) -> None:
-        state, view = self._state, self._state.views.get(part)
-        if view is None or not view.settings.remote_storage_enable or state.stopping:
+        context, view = self._context, self._context.views.get(part)
+        if view is None or not view.settings.remote_storage_enable or context.stopping:
             return
-        if not state.held:  # regular retention is suspended
+        if not context.held:  # regular retention is suspended
             await self._retention.move_log_start(view)
-        now_ms = state.now_ms()
+        now_ms = context.now_ms()
         expired = [row for row in self._retention.deleting.deletable(part, now_ms) if row.remote.size_bytes]
         interrupted = [
             row
-            for row in state.catalog.segments(part, CopyState.DELETE_STARTED)
+            for row in context.catalog.segments(part, CopyState.DELETE_STARTED)
             if row.released_ms is not None and (row.due_ms is None or row.due_ms <= now_ms)
         ]
         if not expired and not interrupted:
             return
         for row in expired:
-            state.forget(row.remote.segment_id)
-        deleted = await state.blocking(partial(self._delete, part, epoch, expired, interrupted))
-        state.failures.succeeded(Operation.DELETE, part)
+            context.forget(row.remote.segment_id)
+        deleted = await context.blocking(partial(self._delete, part, epoch, expired, interrupted))
+        context.failures.succeeded(Operation.DELETE, part)
         if deleted:
-            facts = {"partition": str(view.name), "segments": deleted}
-            log.warning("the bucket is full: deleted expired segments before updating the head", extra=facts)
-            state.tell(part)
+            fields = {"partition": str(view.name), "segments": deleted}
+            log.warning("the bucket is full: deleted expired segments before updating the head", extra=fields)
+            context.tell(part)
 
     def _delete(
         self, part: PartitionId, epoch: int, expired: Sequence[CatalogSegment], interrupted: Sequence[CatalogSegment]
     ) -> int:
         """Blocking. Returns the number of deleted segments."""
-        state, bucket = self._state, self._state.bucket
+        context, bucket = self._context, self._context.bucket
         if expired and not self._end_offset_survives(part, expired[-1]):
             expired = expired[:-1]
         owner.require_newest(bucket.store, bucket.keys, epoch)
         rows = [*interrupted, *expired]
-        return deletion.delete_segments(bucket, state.catalog, state.refusals, rows, now_ms=state.now_ms())
+        return deletion.delete_segments(bucket, context.catalog, context.refusals, rows, now_ms=context.now_ms())
 
     def _end_offset_survives(self, part: PartitionId, segment: CatalogSegment) -> bool:
         """Whether a later segment or the head still proves that the log extends at least to the end of *segment*."""
-        bucket, remote = self._state.bucket, segment.remote
-        if any(later.size_bytes and later.base >= remote.next_base for later in self._state.catalog.views(part)):
+        bucket, remote = self._context.bucket, segment.remote
+        if any(later.size_bytes and later.base >= remote.next_base for later in self._context.catalog.views(part)):
             return True
         stored = read_head(bucket.store, bucket.keys, remote.topic, part.topic_id, part.partition)
         return stored is not None and (stored.head.copied_to or 0) >= remote.next_base

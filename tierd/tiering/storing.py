@@ -1,4 +1,7 @@
-"""How a segment is to be stored: decided once, before its first byte is read (remote/LAYOUT.md, "Chunks")."""
+"""Streams a segment file into its `.log` object, optionally compressed or encrypted (remote/LAYOUT.md, "Chunks").
+
+Each part is read and validated while the previous two are in flight. Blocking.
+"""
 
 import os
 from array import array
@@ -15,22 +18,21 @@ from tierd.storage.sparse import OffsetEntries
 from tierd.storage.view import SegmentView
 
 SAMPLES = 256
-"""Batches that are looked at, spread evenly over the segment's bytes."""
+"""The number of batches to sample, spread evenly over the segment's bytes."""
 
 
 @dataclass(frozen=True, slots=True)
 class Storing:
     transform: Transform
     encryption: Encryption | None
-    """What the manifest says of the transform's secret."""
+    """The wrapped data key, for the manifest."""
     chunk_bytes: int
 
 
 def is_worth_compressing(directory: Path, segment: SegmentView) -> bool:
-    """Whether at least half of the segment's batches, by their bytes, were not compressed by whoever sent them.
+    """Return whether at least half of the segment's bytes are in uncompressed batches. Raises OSError.
 
-    Those that were are as small as they get: compressing them again costs time and gives nothing. Raises OSError when
-    the `.log` cannot be read.
+    Compressing batches that the producer has already compressed costs time and gains nothing.
     """
     fd = os.open(directory / names.log_file(segment.base), os.O_RDONLY | os.O_CLOEXEC)
     try:
@@ -41,7 +43,7 @@ def is_worth_compressing(directory: Path, segment: SegmentView) -> bool:
 
 
 def _sample(fd: int, directory: Path, segment: SegmentView) -> Iterator[BatchHeader]:
-    """Headers where the offset index says that batches begin; without one those of the first batches."""
+    """Yield the batch headers at positions from the offset index, or the first ones if there is no index."""
     path = directory / names.index_file(segment.base)
     try:
         known = OffsetEntries.from_bytes(path.read_bytes(), segment.base, str(path), segment.size_bytes).positions
@@ -59,7 +61,7 @@ def _sample(fd: int, directory: Path, segment: SegmentView) -> Iterator[BatchHea
 
 
 def _header(fd: int, position: int) -> BatchHeader | None:
-    """None when no batch begins there: if something is wrong, the copy itself says what."""
+    """Return None if no valid header starts at *position*. The upload itself reports corruption."""
     try:
         return parse_header(os.pread(fd, HEADER_BYTES, position))
     except CorruptFile:

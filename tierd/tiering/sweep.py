@@ -1,4 +1,4 @@
-"""Takes out of the bucket what nobody needs (`orphans` decides): once a day, and when `tierd sweep` asks for it."""
+"""Deletes orphaned objects and abandoned multipart uploads, periodically and for `tierd sweep`."""
 
 import asyncio
 import logging
@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import groupby
-from typing import TypeVar
 
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
@@ -31,17 +30,16 @@ from tierd.tiering.verbs import Outcome
 log = logging.getLogger(__name__)
 
 _SWEPT_MS = "swept_ms"
-Item = TypeVar("Item")
 
 _BATCH = 300
-"""Leftovers in one go: their keys stay below 1,000 a request."""
+"""Leftovers per batch. With up to three keys each, a request stays below the S3 limit of 1,000 keys."""
 NAMED = 1000
-"""So many leftovers are named one by one in a result; all are counted."""
+"""Limits the rows in a result. The totals include all leftovers."""
 
 
 @dataclass(frozen=True, slots=True)
 class SweptRow:
-    """One leftover, and what became of it."""
+    """One leftover, and whether it was deleted."""
 
     kind: str
     keys: tuple[str, ...]
@@ -49,17 +47,15 @@ class SweptRow:
     why: str
     gone: bool
     refused: str | None = None
-    """Why the bucket does not delete it."""
+    """Why the bucket refused to delete it."""
     until_ms: int | None = None
-    """Until when it is locked, where the bucket says so."""
+    """The end of the object lock, if the server reported it."""
 
 
 @dataclass(slots=True)
 class Old:
-    """What a versioned bucket keeps."""
-
     versions: int | None = None
-    """None: it keeps none, or does not say."""
+    """None if versioning is disabled or unknown."""
     bytes: int = 0
 
 
@@ -68,164 +64,152 @@ class SweepResult:
     outcome: Outcome
     detail: str = ""
     rows: tuple[SweptRow, ...] = ()
-    """At most NAMED of them."""
     found: int = 0
-    """Leftovers of all kinds."""
+    """The number of leftovers of all kinds."""
     gone: int = 0
-    """Of these deleted; in a dry run: that would be."""
+    """The number deleted, or deletable in a dry run. `bytes` is their size."""
     bytes: int = 0
-    """Of what is gone."""
     unexplained: int = 0
     versions: int | None = None
-    """Old versions and markers of deletes that the bucket keeps; None: it keeps none, or does not say."""
+    """The number of noncurrent versions and delete markers. None if versioning is disabled or unknown."""
     version_bytes: int = 0
     refused: tuple[RefusedDelete, ...] = ()
-    """Deletes that the bucket refuses, of retention too."""
+    """All refused deletes, including those of retention."""
 
 
 class Sweep:
-    """Loop thread only; LISTs and deletes run in threads."""
+    """Runs on the event loop; requests run in threads."""
 
-    def __init__(self, state: TierState, trouble: Callable[[], str | None]) -> None:
-        """*trouble* says why nothing may be deleted now, or None."""
-        self._state = state
-        self._trouble = trouble
-        self._one = asyncio.Lock()
+    def __init__(self, context: TierState, blocking_reason: Callable[[], str | None]) -> None:
+        self._context = context
+        self._blocking_reason = blocking_reason
+        self._lock = asyncio.Lock()
 
     async def tick(self) -> None:
-        """The sweep by the clock, when it is due: however often the daemon is started."""
-        state, every_ms = self._state, self._state.options.remote.sweep_interval_ms
-        last, now_ms = state.catalog.get(_SWEPT_MS), state.now_ms()
+        """Sweep if the interval has elapsed. The time of the last sweep is stored, so restarts do not affect it."""
+        context, every_ms = self._context, self._context.options.remote.sweep_interval_ms
+        last, now_ms = context.catalog.get(_SWEPT_MS), context.now_ms()
         if not every_ms or (last is not None and 0 <= now_ms - int(last) < every_ms):
             return
-        result = await self.run(dry=False, purge=state.options.remote.sweep_versions)
+        result = await self.run(dry=False, purge=context.options.remote.sweep_versions)
         if result.outcome is not Outcome.DONE:
-            log.info("the sweep waits: %s", result.detail)
+            log.info("the scheduled sweep did not complete: %s", result.detail)
 
     async def run(self, *, dry: bool, purge: bool = False, retry: bool = False) -> SweepResult:
-        """`tierd sweep`. With *dry* nothing is deleted: `gone` is what would be.
-
-        *purge*: old versions, too. *retry*: deletes that the bucket has refused are due at once.
-        """
-        refused = await self._may_not()
-        if refused is not None:
-            return refused
-        async with self._one:
+        """Sweep now. *purge* also deletes noncurrent versions, and *retry* makes refused deletes due at once."""
+        if not await self._context.ownership.verify():
+            return self._not_owned(_result(()))
+        if (reason := self._blocking_reason()) is not None:
+            return SweepResult(outcome=Outcome.FAILED, detail=reason)
+        async with self._lock:
             if retry and not dry:
-                await self._state.blocking(self._state.refusals.retry)
+                await self._context.blocking(self._context.refusals.retry)
             return await self._run(dry=dry, purge=purge)
 
     async def _run(self, *, dry: bool, purge: bool) -> SweepResult:
-        state, views = self._state, dict(self._state.views)
+        context, views = self._context, dict(self._context.views)
         rows: list[SweptRow] = []
-        old = Old()
+        totals = Old()
         try:
-            for batch in _batches(await state.blocking(lambda: self._look(views))):
+            found = await context.blocking(lambda: self._find_leftovers(views))
+            for start in range(0, len(found), _BATCH):
+                batch = found[start : start + _BATCH]
                 if dry:
-                    rows += [_done(one, None) for one in batch]
-                elif await state.ownership.verify():
-                    rows += await state.blocking(partial(self._delete, batch))
+                    rows += [_swept_row(leftover, None) for leftover in batch]
+                elif await context.ownership.verify():
+                    rows += await context.blocking(partial(self._delete, batch))
                 else:
-                    raise ClaimLost(state.claim.detail)
-            await self._versions(views, rows, old, dry=dry, purge=purge)
+                    raise ClaimLost(context.claim.detail)
+            await self._sweep_versions(views, rows, totals, dry=dry, purge=purge)
         except ClaimLost:
-            outcome = Outcome.LOST if state.claim.state is ClaimState.LOST else Outcome.UNAVAILABLE
-            return replace(_result(rows), outcome=outcome, detail=state.claim_status.why_not_owned)
+            return self._not_owned(_result(rows))
         except BUCKET_ERRORS as error:
             if not dry:
-                state.failures.failed(Operation.SWEEP, error)
+                context.failures.failed(Operation.SWEEP, error)
             outcome = Outcome.UNAVAILABLE if isinstance(error, RemoteUnavailable) else Outcome.FAILED
             return replace(_result(rows), outcome=outcome, detail=printable(str(error)))
-        return self._end(_result(rows), rows, old, dry=dry)
+        return self._finish(_result(rows), rows, totals, dry=dry)
 
-    async def _versions(
-        self, views: Mapping[PartitionId, PartitionView], rows: list[SweptRow], old: "Old", *, dry: bool, purge: bool
+    async def _sweep_versions(
+        self, views: Mapping[PartitionId, PartitionView], rows: list[SweptRow], totals: "Old", *, dry: bool, purge: bool
     ) -> None:
-        """Count them in *old*; with *purge* also delete them, a row for each key. Raises ClaimLost."""
-        state = self._state
-        store = await state.blocking(lambda: version_sweep.kept_by(state.bucket))
+        """Count noncurrent versions in *totals*. With *purge*, delete them and add a row per key. Raises ClaimLost."""
+        context = self._context
+        store = await context.blocking(lambda: version_sweep.kept_by(context.bucket))
         if store is None:
             return
-        old.versions = 0
-        known = partial(self._holdings, views=views, ask=False)
-        batches = version_sweep.batches(store, state.bucket, known, self._guard(), self._is_ours)
-        while (batch := await state.blocking(partial(self._next, batches))) is not None:
-            old.versions += sum(len(one.versions) + len(one.markers) for one in batch)
-            old.bytes += sum(one.bytes for one in batch)
+        totals.versions = 0
+        known = partial(self._inventories, views=views, ask=False)
+        batches = version_sweep.batches(store, context.bucket, known, self._guard(), self._is_ours)
+        while (batch := await context.blocking(partial(self._next_batch, batches))) is not None:
+            totals.versions += sum(len(entry.versions) + len(entry.markers) for entry in batch)
+            totals.bytes += sum(entry.bytes for entry in batch)
             if not purge:
                 continue
-            if not dry and not await state.ownership.verify():
-                raise ClaimLost(state.claim.detail)
-            rows += await state.blocking(partial(self._purge, store, batch, dry=dry))
+            if not dry and not await context.ownership.verify():
+                raise ClaimLost(context.claim.detail)
+            rows += await context.blocking(partial(self._purge, store, batch, dry=dry))
 
-    def _end(self, result: SweepResult, rows: Sequence[SweptRow], old: "Old", *, dry: bool) -> SweepResult:
-        state = self._state
-        result = replace(result, versions=old.versions, version_bytes=old.bytes)
+    def _finish(self, result: SweepResult, rows: Sequence[SweptRow], totals: "Old", *, dry: bool) -> SweepResult:
+        context = self._context
+        result = replace(result, versions=totals.versions, version_bytes=totals.bytes)
         if not dry:
-            state.failures.succeeded(Operation.SWEEP)
-            state.refusals.note_sweep(_refusal(rows, state.now_ms()))
-            state.catalog.put(_SWEPT_MS, str(state.now_ms()))
+            context.failures.succeeded(Operation.SWEEP)
+            context.refusals.note_sweep(_summarize_refusals(rows, context.now_ms()))
+            context.catalog.put(_SWEPT_MS, str(context.now_ms()))
             if result.gone or result.unexplained:
-                facts = {"gone": result.gone, "bytes": result.bytes, "unexplained": result.unexplained}
-                log.info("the bucket was swept", extra=facts)
-        return replace(result, refused=tuple(state.refusals.known()))
+                fields = {"gone": result.gone, "bytes": result.bytes, "unexplained": result.unexplained}
+                log.info("sweep completed", extra=fields)
+        return replace(result, refused=tuple(context.refusals.known()))
 
-    async def _may_not(self) -> SweepResult | None:
-        """Only the newest owner sweeps, and by a clock that can be trusted."""
-        state = self._state
-        if not await state.ownership.verify():
-            lost = state.claim.state is ClaimState.LOST
-            return SweepResult(
-                outcome=Outcome.LOST if lost else Outcome.UNAVAILABLE, detail=state.claim_status.why_not_owned
-            )
-        trouble = self._trouble()
-        return None if trouble is None else SweepResult(outcome=Outcome.FAILED, detail=trouble)
+    def _not_owned(self, result: SweepResult) -> SweepResult:
+        outcome = Outcome.LOST if self._context.claim.state is ClaimState.LOST else Outcome.UNAVAILABLE
+        return replace(result, outcome=outcome, detail=self._context.claim_status.why_not_owned)
 
     # --- in a thread -------------------------------------------------------------------------------------------------
     @urgent(Urgency.LATER)
-    def _look(self, views: Mapping[PartitionId, PartitionView]) -> list[Leftover]:
-        """Everything that is not in use, folder by folder."""
-        state = self._state
-        keys, store = state.bucket.keys, state.bucket.store
+    def _find_leftovers(self, views: Mapping[PartitionId, PartitionView]) -> list[Leftover]:
+        context = self._context
+        keys, store = context.bucket.keys, context.bucket.store
         found: list[Leftover] = []
         for _, folder in groupby(store.list(keys.prefix), lambda info: info.key.rpartition("/")[0]):
             listed = [info for info in folder if self._is_ours(info.key)]
-            found += leftovers(keys, listed, self._holdings((info.key for info in listed), views), self._guard())
+            found += leftovers(keys, listed, self._inventories((info.key for info in listed), views), self._guard())
         uploads = [upload for upload in store.list_uploads(keys.prefix) if self._is_ours(upload.key)]
-        known = self._holdings((upload.key for upload in uploads), views)
+        known = self._inventories((upload.key for upload in uploads), views)
         return found + old_uploads(keys, uploads, known, self._guard())
 
     def _is_ours(self, key: str) -> bool:
-        """Whether nobody else looks after what *key* names."""
-        match self._state.bucket.keys.parse(key):
+        """Return False for the objects of partitions that another tierd owns."""
+        match self._context.bucket.keys.parse(key):
             case SegmentObject(name=SegmentName(topic_id=topic_id, partition=partition)):
-                return self._state.ownership.owns(PartitionId(topic_id, partition))
+                return self._context.ownership.owns(PartitionId(topic_id, partition))
             case HeadKey(topic_id=topic_id, partition=partition) | PageKey(topic_id=topic_id, partition=partition):
-                return self._state.ownership.owns(PartitionId(topic_id, partition))
+                return self._context.ownership.owns(PartitionId(topic_id, partition))
         return True
 
     @urgent(Urgency.LATER)
-    def _next(self, batches: Iterator[list[OldVersions]]) -> list[OldVersions] | None:
+    def _next_batch(self, batches: Iterator[list[OldVersions]]) -> list[OldVersions] | None:
         return next(batches, None)
 
     @urgent(Urgency.LATER)
     def _purge(self, store: VersionedStore, batch: Sequence[OldVersions], *, dry: bool) -> list[SweptRow]:
         refused = {} if dry else purge_versions(store, batch)
-        return [_purged(one, refused.get(one.key)) for one in batch]
+        return [_purged_row(versions, refused.get(versions.key)) for versions in batch]
 
     def _guard(self) -> Guard:
-        return Guard(self._state.now_ms(), self._state.options.age_guard_ms)
+        return Guard(self._context.now_ms(), self._context.options.age_guard_ms)
 
-    def _holdings(
+    def _inventories(
         self, listed: Iterable[str], views: Mapping[PartitionId, PartitionView], *, ask: bool = True
     ) -> dict[PartitionId, Holdings]:
-        """Of every partition that *listed* keys belong to; *ask*: its head says what it names.
+        """Describe the partitions of the *listed* keys. With *ask*, read their heads where necessary.
 
-        The catalog is asked behind the LIST: a copy has its row there before its first byte leaves.
+        The catalog must be read after the listing: an upload creates its row before it sends any data.
         """
         topics: dict[PartitionId, str] = {}
         segments: dict[PartitionId, set[Uuid]] = {}
-        for key in map(self._state.bucket.keys.parse, listed):
+        for key in map(self._context.bucket.keys.parse, listed):
             if isinstance(key, SegmentObject):
                 part = PartitionId(key.name.topic_id, key.name.partition)
                 topics[part] = key.name.topic
@@ -237,33 +221,33 @@ class Sweep:
                 if ask and isinstance(key, PageKey):
                     segments.setdefault(part, set()).add(key.page_id)
         return {
-            part: self._holding(part, topic, segments.get(part, set()), views.get(part))
+            part: self._inventory(part, topic, segments.get(part, set()), views.get(part))
             for part, topic in topics.items()
         }
 
-    def _holding(self, part: PartitionId, topic: str, listed: set[Uuid], view: PartitionView | None) -> Holdings:
-        state = self._state
-        row, rows = state.catalog.partition(part), state.catalog.segments(part)
-        lost = {loss.segment_id for loss in state.losses.of(part)}
-        known = state.catalog.topic(part.topic_id)
-        ids = frozenset(one.remote.segment_id for one in rows)
-        whole = [one.remote for one in rows if one.state is CopyState.COPY_FINISHED]
+    def _inventory(self, part: PartitionId, topic: str, listed: set[Uuid], view: PartitionView | None) -> Holdings:
+        context = self._context
+        row, rows = context.catalog.partition(part), context.catalog.segments(part)
+        lost = {loss.segment_id for loss in context.losses.of(part)}
+        known = context.catalog.topic(part.topic_id)
+        ids = frozenset(segment.remote.segment_id for segment in rows)
+        committed = [segment.remote for segment in rows if segment.state is CopyState.COPY_FINISHED]
         log_start = row.log_start or 0 if row is not None else 0
         return Holdings(
             rows=ids,
-            committed=frozenset(one.segment_id for one in whole),
-            ranges=[(one.base, one.next_base) for one in whole if one.segment_id not in lost],
-            accepted=state.catalog.gaps.spans(part),
+            committed=frozenset(segment.segment_id for segment in committed),
+            ranges=[(segment.base, segment.next_base) for segment in committed if segment.segment_id not in lost],
+            accepted=context.catalog.gaps.spans(part),
             log_start=log_start if view is None else max(log_start, view.log_start),
             local=None if view is None else (view.local_start, view.log_end),
-            named=self._named(part, topic) if listed - ids else frozenset(),
+            named=self._ids_in_head(part, topic) if listed - ids else frozenset(),
             kept=row is not None,
             live=view is not None or (known is not None and known[0].deleted_ms is None),
             deleted=known is not None and known[0].deleted_ms is not None and not known[1],
         )
 
-    def _named(self, part: PartitionId, topic: str) -> frozenset[Uuid] | None:
-        bucket = self._state.bucket
+    def _ids_in_head(self, part: PartitionId, topic: str) -> frozenset[Uuid] | None:
+        bucket = self._context.bucket
         try:
             stored = read_head(bucket.store, bucket.keys, topic, part.topic_id, part.partition)
         except CorruptFile:
@@ -271,27 +255,31 @@ class Sweep:
         if stored is None:
             return frozenset()
         return frozenset(
-            [*(one.segment_id for one in stored.head.entries), *(one.page_id for one in stored.head.pages)]
+            [*(entry.segment_id for entry in stored.head.entries), *(entry.page_id for entry in stored.head.pages)]
         )
 
     @urgent(Urgency.LATER)
     def _delete(self, batch: Sequence[Leftover]) -> list[SweptRow]:
-        """Manifests in a request of their own: a reader never sees one without its data."""
-        store = self._state.bucket.store
-        going = [one for one in batch if one.kind in GOES]
-        for one in going:
-            if one.upload_id is not None:
-                store.abort_upload(one.keys[0], one.upload_id)
-        objects = [one for one in going if one.upload_id is None]
-        manifests = store.delete([one.keys[0] for one in objects if _has_manifest(one)])
+        """Delete the manifests first, in a separate request, so that a reader never finds a manifest without its
+        data."""
+        store = self._context.bucket.store
+        deletable = [leftover for leftover in batch if leftover.kind in GOES]
+        for leftover in deletable:
+            if leftover.upload_id is not None:
+                store.abort_upload(leftover.keys[0], leftover.upload_id)
+        objects = [leftover for leftover in deletable if leftover.upload_id is None]
+        manifests = store.delete([leftover.keys[0] for leftover in objects if _is_manifest(leftover.keys[0])])
         refused = _refused(manifests)
-        ready = [one for one in objects if one.keys[0] not in refused]
-        refused |= _refused(store.delete([key for one in ready for key in one.keys if not _is_manifest(key)]))
-        return [_done(one, next((refused[key] for key in one.keys if key in refused), None)) for one in batch]
+        ready = [leftover for leftover in objects if leftover.keys[0] not in refused]
+        refused |= _refused(store.delete([key for leftover in ready for key in leftover.keys if not _is_manifest(key)]))
+        return [
+            _swept_row(leftover, next((refused[key] for key in leftover.keys if key in refused), None))
+            for leftover in batch
+        ]
 
 
-def _refusal(rows: Sequence[SweptRow], now_ms: int) -> RefusedDelete | None:
-    """What a sweep could not delete; None when all went."""
+def _summarize_refusals(rows: Sequence[SweptRow], now_ms: int) -> RefusedDelete | None:
+    """Summarize the sweep's refused deletes, if there are any."""
     refused = [row for row in rows if row.refused is not None]
     if not refused:
         return None
@@ -309,39 +297,32 @@ def _is_manifest(key: str) -> bool:
     return key.endswith(ObjectKind.MANIFEST)
 
 
-def _has_manifest(one: Leftover) -> bool:
-    return _is_manifest(one.keys[0])
-
-
 def _refused(outcomes: Iterable[DeleteOutcome]) -> dict[str, DeleteOutcome]:
-    return {one.key: one for one in outcomes if one.refused is not None}
+    return {outcome.key: outcome for outcome in outcomes if outcome.refused is not None}
 
 
-def _done(one: Leftover, refused: DeleteOutcome | None) -> SweptRow:
-    gone = one.kind in GOES and refused is None
+def _swept_row(leftover: Leftover, refused: DeleteOutcome | None) -> SweptRow:
+    gone = leftover.kind in GOES and refused is None
     if refused is not None:
-        log.error("the bucket refuses a delete", extra={"key": one.keys[0], "reason": refused.refused})
-        return SweptRow(one.kind.value, one.keys, one.bytes, one.why, False, refused.refused, refused.until_ms)
-    return SweptRow(one.kind.value, one.keys, one.bytes, one.why, gone)
+        log.error("the bucket refused a delete", extra={"key": leftover.keys[0], "reason": refused.refused})
+        return SweptRow(
+            leftover.kind.value, leftover.keys, leftover.bytes, leftover.why, False, refused.refused, refused.until_ms
+        )
+    return SweptRow(leftover.kind.value, leftover.keys, leftover.bytes, leftover.why, gone)
 
 
-def _purged(one: OldVersions, refused: DeleteOutcome | None) -> SweptRow:
-    row = SweptRow(Kind.VERSION.value, (one.key,), one.bytes, one.why, one.goes and refused is None)
+def _purged_row(versions: OldVersions, refused: DeleteOutcome | None) -> SweptRow:
+    row = SweptRow(Kind.VERSION.value, (versions.key,), versions.bytes, versions.why, versions.goes and refused is None)
     return row if refused is None else replace(row, refused=refused.refused, until_ms=refused.until_ms)
 
 
-def _batches(found: Sequence[Item]) -> Iterator[Sequence[Item]]:
-    for at in range(0, len(found), _BATCH):
-        yield found[at : at + _BATCH]
-
-
 def _result(rows: Sequence[SweptRow]) -> SweepResult:
-    """What cannot be explained and what stays is named before the rest."""
+    """List unexplained objects first, and refused deletes before successful ones."""
     gone = [row for row in rows if row.gone]
     refused = [row for row in rows if row.refused is not None]
     return SweepResult(
         outcome=Outcome.FAILED if refused else Outcome.DONE,
-        detail=f"the bucket refuses {len(refused)} deletes: {refused[0].refused}" if refused else "",
+        detail=f"the bucket refused {len(refused)} deletes: {refused[0].refused}" if refused else "",
         rows=tuple(sorted(rows, key=lambda row: (row.kind != Kind.UNEXPLAINED, row.refused is None)))[:NAMED],
         found=len(rows),
         gone=len(gone),

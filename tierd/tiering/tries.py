@@ -1,4 +1,4 @@
-"""One try at copying one segment, in a thread: what became of earlier ones first, then the copy."""
+"""Runs upload attempts."""
 
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -14,74 +14,73 @@ from tierd.tiering.state import TierState
 
 
 class Tries:
-    """What all of them share. Any thread."""
+    """Runs upload attempts and owns the threads and buffers that they share. Thread-safe."""
 
-    def __init__(self, state: TierState, on_bytes: Callable[[int], None]) -> None:
-        """*on_bytes* is called by the threads that upload."""
-        self._state = state
+    def __init__(self, context: TierState, on_bytes: Callable[[int], None]) -> None:
+        self._context = context
         self._on_bytes = on_bytes
-        self._uploads = ThreadPoolExecutor(2 * state.options.remote.copy_threads, "upload")
-        self.buffers = PartBuffers(state.options.remote.part_bytes)
+        self._uploads = ThreadPoolExecutor(2 * context.options.remote.copy_threads, "upload")
+        self.buffers = PartBuffers(context.options.remote.part_bytes)
 
     def run(self, view: PartitionView, segment: SegmentView, lost: set[Uuid]) -> list[CatalogSegment]:
-        """An earlier try whose outcome is unknown is settled first, so that no range is copied twice.
+        """Upload the segment, after resolving interrupted attempts so that no range is uploaded twice.
 
-        Gives the lost copies that this one takes the place of: what is left of them goes.
+        Return the *lost* copies that it replaces, whose remaining objects are scheduled for deletion.
         """
-        settled = self.settle(view.id)
-        there = self._state.catalog.committed(view.id, segment.base, segment.next_base)
-        same = [row for row in there if _is_of(row, segment)]
-        whole = [row for row in same if row.remote.segment_id not in lost]
-        if segment.base not in settled and not whole:
-            self._copy(view, segment)
-        retired = [row for row in same if row.remote.segment_id in lost]
-        self._state.catalog.deleting(*retired)
-        return retired
+        resolved = self.settle(view.id)
+        overlapping = self._context.catalog.committed(view.id, segment.base, segment.next_base)
+        same = [row for row in overlapping if _has_same_range(row, segment)]
+        intact = [row for row in same if row.remote.segment_id not in lost]
+        if segment.base not in resolved and not intact:
+            self._upload(view, segment)
+        replaced = [row for row in same if row.remote.segment_id in lost]
+        self._context.catalog.deleting(*replaced)
+        return replaced
 
-    def _copy(self, view: PartitionView, segment: SegmentView) -> None:
-        state = self._state
-        run = state.claim_status.run
-        epoch = state.ownership.leader_epoch(view.id)
+    def _upload(self, view: PartitionView, segment: SegmentView) -> None:
+        context = self._context
+        run = context.claim_status.run
+        epoch = context.ownership.leader_epoch(view.id)
         owner = Ownership(epoch=epoch, incarnation=run.incarnation if run else None)
         Copier(
             self.parts(),
             owner,
             view,
             segment,
-            stopping=lambda: state.stopping or not state.held or state.paused is not None,
-            require_owned=lambda: state.ownership.require_can_commit(view.id, epoch),
+            stopping=lambda: context.stopping or not context.held or context.paused is not None,
+            require_owned=lambda: context.ownership.require_can_commit(view.id, epoch),
             on_bytes=self._on_bytes,
         ).run()
 
     def settle(self, part: PartitionId) -> set[int]:
-        """Find out about tries with an unknown outcome; the bases of those that did succeed."""
-        state, settle_ms = self._state, self._state.options.settle_ms
+        """Resolve the attempts whose outcome is unknown. Return the base offsets of those that were committed."""
+        context, settle_ms = self._context, self._context.options.settle_ms
         return {
             row.remote.base
-            for row in state.catalog.segments(part, CopyState.COPY_STARTED)
-            if settle(state.bucket, state.catalog, state.clock, row, settle_ms) is CopyState.COPY_FINISHED
+            for row in context.catalog.segments(part, CopyState.COPY_STARTED)
+            if settle(context.bucket, context.catalog, context.clock, row, settle_ms) is CopyState.COPY_FINISHED
         }
 
     def parts(self) -> CopierParts:
-        state = self._state
+        context = self._context
         return CopierParts(
-            store=state.bucket.store,
-            keys=state.bucket.keys,
-            catalog=state.catalog,
-            clock=state.clock,
+            store=context.bucket.store,
+            keys=context.bucket.keys,
+            catalog=context.catalog,
+            clock=context.clock,
             uploads=self._uploads,
             buffers=self.buffers,
-            node_id=state.options.node_id,
-            settle_ms=state.options.settle_ms,
-            abandon_ms=state.options.age_guard_ms // 2,
-            compress=state.options.remote.compression == "zstd",
-            chunk_bytes=state.options.remote.chunk_bytes,
-            ring=state.bucket.ring,
+            node_id=context.options.node_id,
+            settle_ms=context.options.settle_ms,
+            abandon_ms=context.options.age_guard_ms // 2,
+            compress=context.options.remote.compression == "zstd",
+            chunk_bytes=context.options.remote.chunk_bytes,
+            ring=context.bucket.ring,
         )
 
     def close(self) -> None:
         self._uploads.shutdown(wait=False, cancel_futures=True)
 
 
-def _is_of(row: CatalogSegment, segment: SegmentView) -> bool:
+def _has_same_range(row: CatalogSegment, segment: SegmentView) -> bool:
     return (row.remote.base, row.remote.next_base) == (segment.base, segment.next_base)

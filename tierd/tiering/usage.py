@@ -1,6 +1,6 @@
-"""How much the bucket has been used, kept by month: `usage.sqlite`, which nothing needs but who asks what it costs.
+"""Records bucket requests and transferred bytes by month in `usage.sqlite`. Only cost reports use this file.
 
-The store's meter counts; once a minute, when somebody asks, and at the end what is new is added to the file.
+The store's meter is flushed to the file every minute, before each query, and at shutdown.
 """
 
 import asyncio
@@ -23,7 +23,7 @@ from tierd.storage.database import DatabaseDamaged, open_database, set_aside, tr
 
 log = logging.getLogger(__name__)
 
-_KEEP_S = 60.0
+_FLUSH_INTERVAL_S = 60.0
 _SCHEMA = """
 CREATE TABLE usage (
     month TEXT NOT NULL, topic TEXT NOT NULL, operation TEXT NOT NULL,
@@ -41,9 +41,9 @@ received_bytes = received_bytes + excluded.received_bytes
 @dataclass(frozen=True, slots=True)
 class UsageRow:
     month: str
-    """`2026-12`, by this machine's clock, UTC."""
+    """For example `2026-12`, by the local clock in UTC."""
     topic: str
-    """Empty: no topic's."""
+    """Empty for requests that belong to no topic."""
     operation: str
     requests: int
     sent_bytes: int
@@ -52,12 +52,12 @@ class UsageRow:
 
 @dataclass(frozen=True, slots=True)
 class StoredRow:
-    """What a topic has in the bucket now."""
+    """A topic's current size in the bucket."""
 
     topic: str
     segments: int
     bytes: int
-    """Of all objects of its segments, until they are deleted. All others are small."""
+    """The size of all segment objects that are not deleted yet. Metadata objects are negligible."""
 
 
 def month_of(now_ms: int) -> str:
@@ -65,7 +65,7 @@ def month_of(now_ms: int) -> str:
 
 
 class UsageBook:
-    """The file. Any thread."""
+    """Thread-safe."""
 
     def __init__(self, db: sqlite3.Connection, path: Path) -> None:
         self._db = db
@@ -78,16 +78,15 @@ class UsageBook:
         return cls(open_database(path, (_SCHEMA,), "usage"), path)
 
     def add(self, month: str, used: Totals) -> None:
-        """Raises DiskFull, OSError; then nothing was added."""
+        """Add the counts in one transaction. Raises DiskFull, OSError."""
         rows = [
-            (month, topic, operation, one.requests, one.sent_bytes, one.received_bytes)
-            for (topic, operation), one in used.items()
+            (month, topic, operation, counts.requests, counts.sent_bytes, counts.received_bytes)
+            for (topic, operation), counts in used.items()
         ]
         with self._lock, transaction(self._db, self._path) as db:
             db.executemany(_ADD, rows)
 
     def rows(self, month: str) -> list[UsageRow]:
-        """By topic and operation."""
         query = "SELECT month, topic, operation, requests, sent_bytes, received_bytes FROM usage WHERE month = ?"
         with self._lock:
             return [UsageRow(*row) for row in self._db.execute(query, (month,)).fetchall()]
@@ -98,60 +97,59 @@ class UsageBook:
 
 
 class Usage:
-    """The meter of a process, and the book that it is written into. Loop thread only."""
+    """Owns this process's request meter and flushes it to the database. Event loop thread only."""
 
     def __init__(self, path: Path, clock: Clock, keys: Keys) -> None:
         self._path = path
         self._clock = clock
         self.meter = Meter(topic_of(keys))
-        self._book: UsageBook | None = None
-        self._kept: Totals = {}
-        self._keeping = asyncio.Lock()
+        self._database: UsageBook | None = None
+        self._flushed: Totals = {}
+        self._flush_lock = asyncio.Lock()
         self._task: asyncio.Task[None] | None = None
 
     @classmethod
     def begin(cls, path: Path, clock: Clock, url: str) -> Self:
-        """Of the bucket at *url*. A book that cannot be written stops nothing: it is tried again."""
+        """Start flushing periodically. A failed write is retried and affects nothing else."""
         usage = cls(path, clock, Keys(parse_location(url).prefix))
         usage._task = asyncio.ensure_future(usage._run())
         return usage
 
     async def _run(self) -> None:
         while True:
-            await asyncio.sleep(_KEEP_S)
+            await asyncio.sleep(_FLUSH_INTERVAL_S)
             await self.keep()
 
     async def keep(self) -> None:
-        """Add what is new; what the disk does not take is added the next time."""
-        async with self._keeping:
-            now = self.meter.totals
-            new = {entry: _less(used, self._kept.get(entry, Used())) for entry, used in now.items()}
+        """Write the counts since the last successful flush."""
+        async with self._flush_lock:
+            totals = self.meter.totals
+            new = {entry: _subtract(used, self._flushed.get(entry, Used())) for entry, used in totals.items()}
             new = {entry: used for entry, used in new.items() if used != Used()}
             try:
                 await asyncio.to_thread(self._write, new)
             except (TierdError, OSError) as error:
-                log.warning("the use of the bucket is not written down yet: %s", error)
+                log.warning("cannot save bucket usage statistics; will retry: %s", error)
             else:
-                self._kept = now
+                self._flushed = totals
 
     def _write(self, new: Totals) -> None:
         if ballast.is_scarce(self._path.parent):
-            raise DiskFull("the little room that is left is for what is needed")
-        if self._book is None:
-            self._book = _open(self._path)
+            raise DiskFull("the remaining disk space is reserved for essential writes")
+        if self._database is None:
+            self._database = _open(self._path)
         if new:
-            self._book.add(month_of(self._clock.now_ms()), new)
+            self._database.add(month_of(self._clock.now_ms()), new)
 
     async def rows(self, month: str | None) -> tuple[UsageRow, ...]:
-        """Of *month*, by default this one."""
+        """Return the usage of *month*, by default the current one."""
         await self.keep()
-        now = month_of(self._clock.now_ms())
-        if self._book is None:
-            return tuple(self.since_start()) if month in (None, now) else ()
-        return tuple(self._book.rows(month or now))
+        current_month = month_of(self._clock.now_ms())
+        if self._database is None:
+            return tuple(self.since_start()) if month in (None, current_month) else ()
+        return tuple(self._database.rows(month or current_month))
 
     def since_start(self) -> Iterable[UsageRow]:
-        """Of this process."""
         month = month_of(self._clock.now_ms())
         for (topic, operation), used in self.meter.totals.items():
             yield UsageRow(month, topic, operation, used.requests, used.sent_bytes, used.received_bytes)
@@ -161,21 +159,21 @@ class Usage:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
         await self.keep()
-        if self._book is not None:
-            self._book.close()
+        if self._database is not None:
+            self._database.close()
 
 
 def _open(path: Path) -> UsageBook:
-    """A damaged book is kept beside itself, and begun anew."""
+    """Open the database. A corrupt one is renamed and replaced with an empty one."""
     try:
         return UsageBook.open(path)
     except DatabaseDamaged as error:
         kept = set_aside(path)
-        log.error("what the bucket was used for is damaged, and begun anew", extra={"why": error, "kept": kept})
+        log.error("the usage database is corrupt; starting a new one", extra={"why": error, "kept": kept})
         return UsageBook.open(path)
 
 
-def _less(now: Used, before: Used) -> Used:
+def _subtract(now: Used, before: Used) -> Used:
     return Used(
         now.requests - before.requests,
         now.sent_bytes - before.sent_bytes,

@@ -1,4 +1,4 @@
-"""Goes through the versions that a bucket keeps, a batch at a time: they may be many more than there are objects."""
+"""Lists object versions in batches."""
 
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -13,20 +13,20 @@ from tierd.tiering.orphans import Guard, Holdings
 
 log = logging.getLogger(__name__)
 
-_BATCH = 5_000
-"""Versions, about, of one batch."""
-_KEYS = 1_000
+_BATCH_VERSIONS = 5_000
+"""The approximate number of versions per batch. A bucket may have far more versions than objects."""
+_BATCH_KEYS = 1_000
 
 
 def kept_by(bucket: Bucket) -> VersionedStore | None:
-    """The store when the bucket keeps versions; None when it does not, or does not tell. Raises RemoteUnavailable."""
+    """Return the store if versioning is known to be enabled, and None otherwise. Raises RemoteUnavailable."""
     store = versioned(bucket.store)
     try:
         return store if store is not None and store.keeps_versions() else None
     except (AccessRefused, RequestRefused) as error:
         if isinstance(error, AccessRefused) and not error.denied:
             raise
-        log.warning("whether the bucket keeps versions is not known: %s", error)
+        log.warning("cannot determine whether bucket versioning is enabled: %s", error)
         return None
 
 
@@ -37,12 +37,10 @@ def batches(
     guard: Guard,
     ours: Callable[[str], bool] = lambda key: True,
 ) -> Iterator[list[OldVersions]]:
-    """All that is not current, of keys that are *ours* to judge. *holdings* knows the partitions that keys are of.
-
-    Raises RemoteUnavailable; no more come when listing them is denied.
-    """
+    """Yield the noncurrent versions of the keys that are *ours*. Stop if listing is denied. Raises
+    RemoteUnavailable."""
     try:
-        for group in _groups(one for one in store.list_versions(bucket.keys.prefix) if ours(one[0].key)):
+        for group in _groups(listed for listed in store.list_versions(bucket.keys.prefix) if ours(listed[0].key)):
             known = holdings(versions[0].key for versions in group)
             found = old_versions(bucket.keys, group, known, guard)
             if found:
@@ -50,11 +48,11 @@ def batches(
     except (AccessRefused, RequestRefused) as error:
         if isinstance(error, AccessRefused) and not error.denied:
             raise
-        log.warning("old versions cannot be listed: %s", error)
+        log.warning("cannot list old object versions: %s", error)
 
 
 def _groups(listed: Iterable[tuple[Version, ...]]) -> Iterator[list[tuple[Version, ...]]]:
-    """Keys that have more than a current version, of one folder, in batches."""
+    """Yield the keys that have noncurrent versions, in batches that each stay within one folder."""
     for _, folder in groupby(listed, lambda versions: versions[0].key.rpartition("/")[0]):
         group: list[tuple[Version, ...]] = []
         size = 0
@@ -63,7 +61,7 @@ def _groups(listed: Iterable[tuple[Version, ...]]) -> Iterator[list[tuple[Versio
                 continue
             group.append(versions)
             size += len(versions)
-            if size >= _BATCH or len(group) >= _KEYS:
+            if size >= _BATCH_VERSIONS or len(group) >= _BATCH_KEYS:
                 yield group
                 group, size = [], 0
         if group:

@@ -1,8 +1,7 @@
-"""Checks every batch of a segment while its bytes pass by in parts of any size, holding no more than a header
-or one compressed v0 or v1 message.
+"""Validates a segment's batches as it is streamed in pieces of any size, so that a corrupt one is never committed.
 
-Checked: the header, the CRC, offsets that rise and stay inside [base, next_base). What fails is never committed.
-A batch inside one part costs about 2 us; building no object for it is what makes that so.
+It checks headers, CRCs, and that offsets increase within [base, next_base). It buffers at most one header or one
+compressed v0 or v1 message. A batch within one piece takes about 2 us, because no object is created for it.
 """
 
 import os
@@ -25,14 +24,12 @@ assert _FIELDS.size == HEADER_BYTES
 
 @dataclass(frozen=True, slots=True)
 class BatchAt:
-    """A batch and where it begins in the segment."""
-
     position: int
     header: BatchHeader
 
 
 class SegmentWalker:
-    """Feed it the segment's bytes in order, then `finish`. CorruptFile names file, byte and reason."""
+    """Call `feed` with the segment's bytes in order, then `finish`. Both raise CorruptFile."""
 
     def __init__(
         self, base: int, next_base: int, where: str, on_batch: Callable[[BatchAt], None] | None = None
@@ -42,18 +39,18 @@ class SegmentWalker:
         self._end = next_base
         self._where = where
         self._position = 0
-        """Where in the segment the next batch begins."""
+        """The byte position of the next batch."""
         self._stream = BatchStream(where, next_base)
         self.records = 0
         self.batches = 0
         self.largest_ms: int | None = None
-        """Largest timestamp of a batch header; -1 when no batch has one."""
+        """The largest timestamp in any batch header, or -1 if no batch has one."""
         self.largest_at = 0
-        """Where the first batch with it begins."""
+        """The byte position of the first batch with that timestamp."""
         self.epochs: list[EpochStart] = []
-        """Leader epochs as the batches carry them; formats v0 and v1 have none."""
+        """The leader epochs of the batches. Formats v0 and v1 have none."""
         self.controls = array("q")
-        """Offset and position of each control batch, one after the other."""
+        """The offset and the position of each control batch, interleaved."""
 
     @property
     def next_offset(self) -> int:
@@ -64,18 +61,17 @@ class SegmentWalker:
         at = 0
         while at < len(part):
             if not self._stream.in_batch:
-                at = self._whole_batches(part, at)
+                at = self._complete_batches(part, at)
             taken, header = self._stream.feed(part[at:], self._position, self._next)
             at += taken
             if header is not None:
                 self._add(header)
 
     def finish(self) -> None:
-        """Raise CorruptFile when the last batch is not whole."""
         if self._stream.in_batch:
-            raise CorruptFile(self._where, self._position, "the last batch is cut off")
+            raise CorruptFile(self._where, self._position, "the last batch is truncated")
 
-    def _whole_batches(self, part: memoryview, at: int) -> int:
+    def _complete_batches(self, part: memoryview, at: int) -> int:
         """Fast path: check the complete v2 batches in *part* from *at* on, and return where they end."""
         unpack, end = _FIELDS.unpack_from, len(part)
         while end - at >= HEADER_BYTES:
@@ -84,7 +80,7 @@ class SegmentWalker:
             if stop > end or magic != MAGIC or length + LENGTH_END < HEADER_BYTES:
                 break
             if crc32c(part[at + CRC_START : stop]) != crc:
-                self._bad_crc(base)
+                raise CorruptFile(self._where, self._position, f"CRC mismatch in the batch at offset {base}")
             self._count(base, delta, epoch, largest_ms, count)
             if attributes & CONTROL:
                 self.controls.extend((base, self._position))
@@ -110,7 +106,7 @@ class SegmentWalker:
             raise CorruptFile(
                 self._where,
                 self._position,
-                f"batch over offsets [{base}, {after}), expected inside [{self._next}, {self._end})",
+                f"batch offsets [{base}, {after}) are outside the expected range [{self._next}, {self._end})",
             )
         if epoch > (self.epochs[-1].epoch if self.epochs else -1):
             self.epochs.append(EpochStart(epoch, base))
@@ -120,15 +116,12 @@ class SegmentWalker:
         self.batches += 1
         self._next = after
 
-    def _bad_crc(self, base: int) -> None:
-        raise CorruptFile(self._where, self._position, f"CRC of the batch at offset {base} is wrong")
-
 
 STEP_BYTES = 4 * 1024 * 1024
 
 
-def walk_file(fd: int, size_bytes: int, walker: SegmentWalker) -> None:
-    """Feed a whole segment file. Raises CorruptFile; one that shrinks meanwhile counts as cut off."""
+def walk_file(fd: int, size_bytes: int, validator: SegmentWalker) -> None:
+    """Validate a whole segment file. Raises CorruptFile, also if the file shrinks meanwhile."""
     for position in range(0, size_bytes, STEP_BYTES):
-        walker.feed(memoryview(os.pread(fd, min(STEP_BYTES, size_bytes - position), position)))
-    walker.finish()
+        validator.feed(memoryview(os.pread(fd, min(STEP_BYTES, size_bytes - position), position)))
+    validator.finish()

@@ -1,6 +1,6 @@
-"""Partitions that this broker leads: each is taken from the tierd of the leader before, and given up to the next one's.
+"""Acquires the partitions that the watched broker leads, and releases them when leadership moves.
 
-Loop thread only. (remote/LAYOUT.md, "Beside a Kafka cluster")
+Event loop thread only. See the section on watch mode in remote/LAYOUT.md.
 """
 
 import asyncio
@@ -33,8 +33,8 @@ from tierd.tiering.watching.views import in_a_row
 
 log = logging.getLogger(__name__)
 
-_AT_ONCE = 4
-"""Partitions that are taken at the same time: half of the threads that wait for the bucket."""
+_CONCURRENCY = 4
+"""Partitions that are acquired concurrently. This is half of the bucket thread pool."""
 
 
 class Blocker(NamedTuple):
@@ -51,7 +51,7 @@ class NoLeaderEpochs(TierdError):
 
 @dataclass(slots=True)
 class Leading:
-    """`resign` and `lead` whenever more is known."""
+    """Call `release_lost` and `acquire_led` whenever the state of the disk or the cluster changes."""
 
     state: TierState
     ownership: LeaderOwnership
@@ -59,144 +59,158 @@ class Leading:
     ends: Mapping[PartitionId, Ends]
     pins: Pins
     is_checked: Callable[[PartitionId, Ends], bool]
-    """See `Keeping`."""
+    """Whether the partition's pins have been checked against the leader's log."""
     survey: Survey
     publisher: Publisher
     copying: Copying
     is_confirmed: Callable[[Replica], bool]
-    """See `IdResolver`."""
+    """Whether the replica's topic id is confirmed. See `IdResolver`."""
     blockers: dict[PartitionId, Blocker] = field(default_factory=dict)
-    _shown: dict[PartitionId, Showing] = field(default_factory=dict)
-    _failing: Doubling = field(default_factory=Doubling)
-    _one: asyncio.Lock = field(default_factory=asyncio.Lock)
+    _view_builders: dict[PartitionId, Showing] = field(default_factory=dict)
+    _log_throttle: Doubling = field(default_factory=Doubling)
+    _lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     def to_ask(self) -> set[PartitionId]:
-        """Partitions whose leader epoch matters now: they are to be taken, or something of them waits."""
-        kept = set(self.pins.parts)
-        return {one.id for one in self._mine() if one.id in kept or one.id not in self.ownership.terms}
+        """Return the partitions whose leader epoch is needed: those that have pins or are not acquired yet."""
+        pinned = set(self.pins.parts)
+        return {
+            replica.id
+            for replica in self._led_replicas()
+            if replica.id in pinned or replica.id not in self.ownership.terms
+        }
 
     def resign(self) -> None:
-        """Give up what the broker leads no more, and what has a head of somebody else's."""
-        for part in list(self._shown):
+        """Release the partitions that the broker no longer leads or whose head another tierd has written."""
+        for part in list(self._view_builders):
             replica, term, ends = self.known.replicas.get(part), self.ownership.terms.get(part), self.ends.get(part)
             if not (replica and term and ends and self.known.leads(replica) and ends.leader_epoch == term.epoch):
-                self._end(part)
+                self._release(part)
         if self.blockers:
-            mine = {one.id for one in self._mine()}
-            self.blockers = {part: blocker for part, blocker in self.blockers.items() if part in mine}
+            led_ids = {led.id for led in self._led_replicas()}
+            self.blockers = {part: blocker for part, blocker in self.blockers.items() if part in led_ids}
 
     async def lead(self) -> None:
-        """Take what the broker has begun to lead, and let the copier see what there is. Raises DiskFull."""
-        async with self._one:
+        """Acquire newly led partitions and refresh the views of all acquired ones. Raises DiskFull."""
+        async with self._lock:
             self.resign()
             if not self.state.held:
                 return
-            due = iter([one for one in self._mine() if one.id not in self._shown and self.is_confirmed(one)])
-            await asyncio.gather(*(self._begin_each(due) for _ in range(_AT_ONCE)))
-            for part in list(self._shown):
+            due = iter(
+                [
+                    replica
+                    for replica in self._led_replicas()
+                    if replica.id not in self._view_builders and self.is_confirmed(replica)
+                ]
+            )
+            await asyncio.gather(*(self._acquire_each(due) for _ in range(_CONCURRENCY)))
+            for part in list(self._view_builders):
                 await self.show(part)
-                self._describe(part)
+                self._update_topic(part)
                 self.ownership.observe_head(part, self.survey.heads.get(part))
 
     async def show(self, part: PartitionId) -> None:
-        """Let the copier see what there is of *part* now."""
-        state, showing, ends = self.state, self._shown.get(part), self.ends.get(part)
-        if showing is None or ends is None or ends.leader_epoch != self.ownership.leader_epoch(part):
+        """Rebuild the partition's view and wake the upload scheduler."""
+        context, builder, ends = self.state, self._view_builders.get(part), self.ends.get(part)
+        if builder is None or ends is None or ends.leader_epoch != self.ownership.leader_epoch(part):
             return
-        replica = self.known.replicas.get(part, showing.replica)
+        replica = self.known.replicas.get(part, builder.replica)
         topic = self.known.topics.get(replica.name.topic)
         try:
-            view = await showing.view(ends, replica.bases[0], compacted=topic is None or topic.compacted)
+            view = await builder.view(ends, replica.bases[0], compacted=topic is None or topic.compacted)
         except (TierdError, OSError) as error:
-            self._note(showing.replica, error)
+            self._record_blocker(builder.replica, error)
             return
-        self._failing.well(part)
+        self._log_throttle.well(part)
         self.blockers.pop(part, None)
-        if view is not None and self._shown.get(part) is showing:
-            state.views.put(view)
+        if view is not None and self._view_builders.get(part) is builder:
+            context.views.put(view)
             self.copying.wake(part)
 
-    def _mine(self) -> Iterator[Replica]:
-        """Led here, and there is something to say in the bucket: a segment has closed once, or what the topic is."""
+    def _led_replicas(self) -> Iterator[Replica]:
+        """Yield the led replicas that have something to upload: a rolled segment or, for partition 0, the topic
+        file."""
         replicas = self.known.replicas.values()
-        return (one for one in replicas if (one.bases[-1] or not one.id.partition) and self.known.leads(one))
+        return (
+            replica
+            for replica in replicas
+            if (replica.bases[-1] or not replica.id.partition) and self.known.leads(replica)
+        )
 
-    async def _begin_each(self, due: Iterator[Replica]) -> None:
+    async def _acquire_each(self, due: Iterator[Replica]) -> None:
         for replica in due:
             part, ends = replica.id, self.ends.get(replica.id)
             if ends is None or not self.is_checked(part, ends) or self.copying.is_busy(part):
-                continue  # pins may be of a dead history; a copy of an earlier term would commit into this one
+                continue  # pins may be from a truncated log; an earlier term's upload would commit into this term
             try:
-                taken = await self._take(replica, ends.leader_epoch)
+                taken = await self._acquire(replica, ends.leader_epoch)
             except (TierdError, OSError) as error:
-                self._note(replica, error)
-                self._end(part)
+                self._record_blocker(replica, error)
+                self._release(part)
                 continue
             folder = self.state.options.state_dir / CUTS / str(part)
-            self._shown[part] = Showing(self.state, self.pins, folder, replica, taken.torn)
+            self._view_builders[part] = Showing(self.state, self.pins, folder, replica, taken.torn)
             log.info(
-                "partition is archived from here", extra={"partition": str(replica.name), "epoch": ends.leader_epoch}
+                "started archiving the partition", extra={"partition": str(replica.name), "epoch": ends.leader_epoch}
             )
             await self.show(part)
 
-    async def _take(self, replica: Replica, epoch: int) -> Taken:
-        """Raises TierdError, OSError."""
-        state, part, name = self.state, replica.id, replica.name
-        epochs = await state.blocking(lambda: read_epochs(replica.directory))
+    async def _acquire(self, replica: Replica, epoch: int) -> Taken:
+        """Load the partition's remote state and fence the previous leader's tierd. Raises TierdError, OSError."""
+        context, part, name = self.state, replica.id, replica.name
+        epochs = await context.blocking(lambda: read_epochs(replica.directory))
         if not epochs:
-            await state.blocking(lambda: _require_current_format(replica))
+            await context.blocking(lambda: _require_current_format(replica))
             raise ClaimLost(f"{replica.directory / names.LEADER_EPOCH_CHECKPOINT} is missing, empty or unreadable")
         if epochs[-1].epoch != epoch:
             raise ClaimLost(f"the cluster reports leader epoch {epoch}, but the log is in epoch {epochs[-1].epoch}")
         await self.publisher.forget(part)
-        taking = Taking(state.bucket, state.catalog, state.now_ms, state.options.age_guard_ms)
-        taken = await state.blocking(lambda: taking.take(name, part, epoch, epochs))
-        head = taken.head
+        takeover = Taking(context.bucket, context.catalog, context.now_ms, context.options.age_guard_ms)
+        result = await context.blocking(lambda: takeover.take(name, part, epoch, epochs))
+        head = result.head
         if head is None:
-            state.catalog.set_log_start(part, self._first_offset(replica))
+            context.catalog.set_log_start(part, self._first_offset(replica))
         self.ownership.terms[part] = Term(epoch, tuple(epochs), stamp_of(head))
-        if head is not None and (head.epoch, head.node) == (epoch, state.node):
-            return taken  # no other leader has been there since
+        if head is not None and (head.epoch, head.node) == (epoch, context.node):
+            return result  # no other leader has written since
         if not await self.publisher.heads([part]):
             raise ClaimLost(
                 f"cannot write the partition head: {self.publisher.last_error or 'another writer changed it'}"
             )
-        return await state.blocking(lambda: taking.again(name, part, taken, epochs))
+        return await context.blocking(lambda: takeover.again(name, part, result, epochs))
 
     def _first_offset(self, replica: Replica) -> int:
-        """Of an archive without a head."""
+        """Return the log start offset for a partition that has no head yet."""
         stock = self.pins.stock(replica.id)
         segments = self.state.catalog.views(replica.id) or (() if stock is None else in_a_row(stock, 0).closed)
         return segments[0].base if segments else replica.bases[0]
 
-    def _end(self, part: PartitionId) -> None:
-        """What the bucket has of it is another one's business."""
+    def _release(self, part: PartitionId) -> None:
         self.ownership.terms.pop(part, None)
         self.state.views.remove(part)
-        self._shown.pop(part, None)
+        self._view_builders.pop(part, None)
         self.copying.forget(part)
         self.state.catalog.forget(part)
 
-    def _describe(self, part: PartitionId) -> None:
-        """Whoever leads the first partition of a topic says in the bucket what the topic is."""
+    def _update_topic(self, part: PartitionId) -> None:
+        """Update the topic file if this broker leads partition 0."""
         first = None if part.partition else self.known.replicas.get(part)
         if first is None or not self.known.leads(first):
             return
         topic, known = self.known.topics[first.name.topic], self.state.catalog.topic(part.topic_id)
-        now = TopicState(
+        current = TopicState(
             topic=first.name.topic,
             topic_id=part.topic_id,
             partitions=len(topic.partitions),
             config={"cleanup.policy": "compact"} if topic.compacted else {},
-            created_ms=_made_ms(first, self.state.clock.now_ms()) if known is None else known[0].created_ms,
+            created_ms=_created_ms(first, self.state.clock.now_ms()) if known is None else known[0].created_ms,
             adopted=True,
         )
-        if known is None or known[0] != now:
-            self.state.catalog.set_topic(now)
+        if known is None or known[0] != current:
+            self.state.catalog.set_topic(current)
 
-    def _note(self, replica: Replica, error: Exception) -> None:
+    def _record_blocker(self, replica: Replica, error: Exception) -> None:
         self.blockers[replica.id] = Blocker(str(error), is_transient=isinstance(error, ClaimLost | FileNotFoundError))
-        if (times := self._failing.failed(replica.id)) is not None:
+        if (times := self._log_throttle.failed(replica.id)) is not None:
             log.warning("partition is not archived: %s", error, extra={"partition": str(replica.name), "times": times})
 
 
@@ -209,7 +223,7 @@ def _require_current_format(replica: Replica) -> None:
         )
 
 
-def _made_ms(replica: Replica, now_ms: int) -> int:
+def _created_ms(replica: Replica, now_ms: int) -> int:
     """When Kafka created the partition's directory. Without `partition.metadata`, when it was first archived."""
     try:
         return os.stat(replica.directory / names.PARTITION_METADATA).st_mtime_ns // 1_000_000

@@ -1,7 +1,4 @@
-"""The aborted transactions of one segment in memory: what its `.txnindex` holds, 32 bytes for each.
-
-Markers ascend, and so do the last stable offsets behind them: a range is found without looking at what is before it.
-"""
+"""The in-memory form of a segment's `.txnindex`, at 32 bytes per aborted transaction."""
 
 from array import array
 from bisect import bisect_left
@@ -14,14 +11,14 @@ from tierd.storage.view import AbortedTxn
 
 
 def torn_at(snapshot: bytes, offset: int, where: str) -> list[AbortedEntry]:
-    """The transactions that the producer *snapshot* has open at *offset*, where records are lost, as aborted there:
-    nobody knows how they have ended, nor all that was in them. Raises CorruptFile."""
+    """Return abort entries for the transactions that *snapshot* has open at *offset*, where a gap starts. Their outcome
+    and part of their records are unknown. Raises CorruptFile."""
     firsts = open_transactions(parse_snapshot(snapshot, where) if snapshot else ())
     return [AbortedEntry(producer_id, first, offset + at, first) for at, (first, producer_id) in enumerate(firsts)]
 
 
 class AbortedEntries:
-    """Entries in marker order."""
+    """Entries in marker order. Marker offsets and last stable offsets both ascend, which allows a binary search."""
 
     __slots__ = ("_firsts", "_markers", "_producers", "_stables")
 
@@ -35,17 +32,19 @@ class AbortedEntries:
 
     @classmethod
     def from_bytes(cls, raw: bytes, base: int, where: str, next_base: int | None) -> "AbortedEntries":
-        """A whole file of a segment over offsets [base, next_base). Raises CorruptFile when it cannot be that, also
-        when it is empty: a segment without aborts has no such file."""
+        """Parse the `.txnindex` of the segment [base, next_base). Raise CorruptFile if it is invalid or empty; a
+        segment without aborts has no such file."""
         entries = parse_txn_index(raw, where)
         if not entries or entries[0].marker_offset < base:
-            raise CorruptFile(where, 0, f"{len(entries)} entries, none begins the segment at {base}")
+            raise CorruptFile(
+                where, 0, f"the index is empty or starts below base offset {base} ({len(entries)} entries)"
+            )
         if next_base is not None and entries[-1].marker_offset >= next_base:
-            raise CorruptFile(where, len(raw) - ENTRY_BYTES, f"a marker beyond the segment's end at {next_base}")
+            raise CorruptFile(where, len(raw) - ENTRY_BYTES, f"a marker is beyond the segment's end offset {next_base}")
         stable = 0
         for i, entry in enumerate(entries):
             if not stable <= entry.last_stable <= entry.marker_offset + 1:
-                raise CorruptFile(where, i * ENTRY_BYTES, f"last stable offset {entry.last_stable} behind a marker")
+                raise CorruptFile(where, i * ENTRY_BYTES, f"last stable offset {entry.last_stable} is out of order")
             stable = entry.last_stable
         return cls(entries)
 
@@ -60,17 +59,16 @@ class AbortedEntries:
 
     @property
     def size_bytes(self) -> int:
-        """About what they take in memory."""
+        """The estimated memory use."""
         return 512 + 32 * len(self)
 
     def since(self, marker_offset: int) -> Iterator[AbortedEntry]:
-        """Those whose marker is at or above *marker_offset*."""
+        """Yield the entries whose marker is at or after *marker_offset*."""
         for i in range(bisect_left(self._markers, marker_offset), len(self)):
             yield self._at(i)
 
     def find(self, start: int, stop: int, found: list[AbortedTxn]) -> bool:
-        """Add to *found* those that begin below *stop* and whose marker is at or above *start*; True when no later
-        marker can end another one."""
+        """Add the transactions that overlap [start, stop) to *found*. Return True if later segments have no more."""
         firsts, stables, producers = self._firsts, self._stables, self._producers
         for i in range(bisect_left(self._markers, start), len(firsts)):
             if firsts[i] < stop:
@@ -80,7 +78,7 @@ class AbortedEntries:
         return False
 
     def to_bytes(self, begin: int = 0) -> bytes:
-        """The file from entry number *begin* on."""
+        """Encode the entries from index *begin* on."""
         return encode_txn_index(map(self._at, range(begin, len(self))))
 
     def _at(self, i: int) -> AbortedEntry:

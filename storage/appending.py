@@ -1,4 +1,4 @@
-"""The file work of a log's append path, and beginning anew above the bucket's end."""
+"""The steps of `Log.append` that set a batch's timestamp and write it to the active segment."""
 
 from dataclasses import dataclass
 
@@ -12,17 +12,17 @@ from tierd.storage.segment import Segment
 
 @dataclass(slots=True)
 class Appended:
-    """Where a batch lies: offsets [first_offset, next_offset)."""
+    """The offsets [first_offset, next_offset) assigned to a batch."""
 
     first_offset: int
     next_offset: int
     log_append_time_ms: int | None
-    """The broker's time where the topic uses it, and of a duplicate the stored batch's largest timestamp."""
+    """The broker's time if the topic uses LogAppendTime; for a duplicate, the stored batch's max timestamp."""
     duplicate: bool = False
 
 
 def stamp(batch: memoryview, header: BatchHeader, settings: TopicSettings, now_ms: int) -> int | None:
-    """Put the broker's time in where the topic wants it, and take back a bit that is the broker's to set."""
+    """For LogAppendTime, set and return the broker's time. Otherwise clear that flag if the producer set it."""
     if settings.message_timestamp_type == "LogAppendTime":
         set_log_append_time(batch, 0, now_ms)
         header.max_timestamp_ms = now_ms
@@ -33,10 +33,8 @@ def stamp(batch: memoryview, header: BatchHeader, settings: TopicSettings, now_m
 
 
 def write_whole(active: Segment, batch: memoryview) -> None:
-    """Write at the segment's end, or leave it as it was.
-
-    Raises DiskFull, and StorageFailed when it is unknown what lies on the disk now.
-    """
+    """Append *batch* to the segment file, and truncate a partial write. Raises DiskFull, or StorageFailed if the state
+    of the file is unknown."""
     writer = active.handle.writer()
     try:
         writer.pwrite(batch, active.size_bytes)
@@ -44,7 +42,7 @@ def write_whole(active: Segment, batch: memoryview) -> None:
         try:
             writer.truncate(active.size_bytes)
         except (DiskFull, OSError) as second:
-            raise StorageFailed(f"{active.where}: a half-written batch could not be cut off: {second}") from error
+            raise StorageFailed(f"cannot truncate a partially written batch in {active.where}: {second}") from error
         if isinstance(error, DiskFull):
             raise
-        raise StorageFailed(f"{active.where}: a write failed: {error}") from error
+        raise StorageFailed(f"cannot write to {active.where}: {error}") from error

@@ -1,7 +1,5 @@
-"""Whole record batches: walking any format, patching and building format v2 (storage/FORMAT.md, "Record batch").
-
-The header itself is in `header.py`; its names are handed on here, so that callers need one import.
-"""
+"""Iterates over record batches of any format, and builds and patches v2 batches (FORMAT.md, "Record batch"). The most
+used names of `batch_header` are re-exported."""
 
 import struct
 from collections.abc import Iterator, Sequence
@@ -56,57 +54,52 @@ _CONTROL_VALUE = struct.Struct(">hi")  # version 0, coordinator epoch
 
 
 class ControlType(IntEnum):
-    """What a control record says; persisted, do not change."""
+    """The type of a control record. The values are stored in the log."""
 
     ABORT = 0
     COMMIT = 1
 
 
 def size_at(buf: Buffer, position: int = 0) -> int:
-    """The whole size that the batch at *position* claims (only its first 12 bytes are looked at)."""
+    """Return the total size of the batch at *position* according to its length field, in its first 12 bytes."""
     length: int = _I32.unpack_from(buf, position + 8)[0]
     return length + LENGTH_END
 
 
 def patch(buf: bytearray | memoryview, position: int, base_offset: int, leader_epoch: int) -> None:
-    """Give the batch at *position* its place in the log; the CRC stays right."""
+    """Set the base offset and leader epoch of the batch at *position*. The CRC covers neither."""
     _I64.pack_into(buf, position, base_offset)
     _I32.pack_into(buf, position + LEADER_EPOCH_AT, leader_epoch)
 
 
 def set_log_append_time(buf: bytearray | memoryview, position: int, timestamp_ms: int) -> None:
-    """Make *timestamp_ms* the time of every record of the batch and renew its CRC.
-
-    Base timestamp and record deltas stay as the producer sent them (FORMAT.md, "Log-append time").
-    """
+    """Set the log append time of the batch and update its CRC. The base timestamp and record deltas are unchanged."""
     buf[position + ATTRIBUTES_AT + 1] |= LOG_APPEND_TIME
     _I64.pack_into(buf, position + MAX_TIMESTAMP_AT, timestamp_ms)
-    _renew_crc(buf, position)
+    _update_crc(buf, position)
 
 
 def clear_log_append_bit(buf: bytearray | memoryview, position: int) -> None:
-    """Take back a log-append bit that a producer had no business to set; renews the CRC when it was set."""
+    """Clear the LogAppendTime flag, which only the broker may set, and update the CRC if it was set."""
     if buf[position + ATTRIBUTES_AT + 1] & LOG_APPEND_TIME:
         buf[position + ATTRIBUTES_AT + 1] &= ~LOG_APPEND_TIME & 0xFF
-        _renew_crc(buf, position)
+        _update_crc(buf, position)
 
 
-def _renew_crc(buf: bytearray | memoryview, position: int) -> None:
+def _update_crc(buf: bytearray | memoryview, position: int) -> None:
     _U32.pack_into(buf, position + CRC_AT, actual_crc(buf, position, size_at(buf, position)))
 
 
 def walk(buf: Buffer, where: str = "") -> Iterator[tuple[int, BatchHeader]]:
-    """(position, header) of each batch; they must fill *buf* exactly. CRCs are not looked at.
-
-    Raises CorruptFile at the first batch that does not parse or does not fit, after the good ones.
-    """
+    """Yield the position and header of each batch, without checking CRCs. The batches must fill *buf* exactly:
+    CorruptFile is raised at the first one that does not parse or fit."""
     view = memoryview(buf)
     position = 0
     while position < view.nbytes:
         header = parse_header(view, position, where)
         if position + header.size_bytes > view.nbytes:
             left = view.nbytes - position
-            raise CorruptFile(where, position, f"batch of {header.size_bytes} bytes, only {left} are there")
+            raise CorruptFile(where, position, f"truncated batch: {left} of {header.size_bytes} bytes")
         if header.is_wrapper:
             header = resolve_wrapper(view[position:], header)
         yield position, header
@@ -127,10 +120,10 @@ def encode_batch(
     log_append_time_ms: int | None = None,
     level: int | None = None,
 ) -> bytes:
-    """A whole batch of *records* (not empty; their offsets are ascending).
+    """Encode *records*, which must be non-empty and in offset order, as a v2 batch.
 
-    *base_offset* is the first record's and *last_offset_delta* the last one's unless compaction has left holes
-    at an end. *attributes* are bits beside the codec; *log_append_time_ms* sets its bit and the maximum.
+    *base_offset* and *last_offset_delta* default to the first and last record; compaction can make them differ.
+    *attributes* holds the flags other than the codec. *log_append_time_ms* sets that flag and the max timestamp.
     """
     first, last = records[0], records[-1]
     base = first.offset if base_offset is None else base_offset
@@ -152,9 +145,9 @@ def encode_batch(
         base_sequence=base_sequence,
         count=len(records),
     )
-    whole = bytearray(encode_header(header) + payload)
-    _renew_crc(whole, 0)
-    return bytes(whole)
+    batch = bytearray(encode_header(header) + payload)
+    _update_crc(batch, 0)
+    return bytes(batch)
 
 
 def encode_control_batch(
@@ -167,7 +160,7 @@ def encode_control_batch(
     coordinator_epoch: int,
     leader_epoch: int = 0,
 ) -> bytes:
-    """A transaction marker: one batch of one record, 78 bytes."""
+    """Encode a transaction marker: a 78-byte batch with one record."""
     key = _CONTROL_KEY.pack(0, kind)
     value = _CONTROL_VALUE.pack(0, coordinator_epoch)
     return encode_batch(
@@ -180,9 +173,9 @@ def encode_control_batch(
 
 
 def parse_control(record: Record) -> tuple[int, int]:
-    """(type, coordinator epoch) of a control record. Raises CorruptFile; types above 1 come as they are."""
+    """Return the type, which may be unknown, and the coordinator epoch of a control record. Raises CorruptFile."""
     if record.key is None or len(record.key) < _CONTROL_KEY.size:
-        raise CorruptFile("control record", record.offset, "its key is too short for a type")
+        raise CorruptFile("control record", record.offset, "the key is too short to contain the control type")
     kind: int = _CONTROL_KEY.unpack_from(record.key)[1]
     if record.value is None or len(record.value) < _CONTROL_VALUE.size:
         return kind, -1

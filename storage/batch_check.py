@@ -1,4 +1,4 @@
-"""Incremental validation of batches of any format whose bytes arrive in pieces."""
+"""Incremental validation of batches of any format whose bytes arrive in chunks."""
 
 import zlib
 
@@ -97,7 +97,7 @@ class BatchStream:
         return taken, header
 
     def _header_bytes(self) -> int:
-        """How many bytes `parse_header` needs, as far as the collected ones tell."""
+        """Return how many bytes `parse_header` needs, judging by those collected so far."""
         if len(self._head) < MIN_BATCH_BYTES:
             return MIN_BATCH_BYTES
         if self._head[MAGIC_AT] == MAGIC:

@@ -1,8 +1,5 @@
-"""The checkpoints of a data directory (storage/FORMAT.md, "Checkpoints"): one offset per partition.
-
-Recovery points, high watermarks, log starts and the cleaner's progress all have this form; `names.py` has
-their names.
-"""
+"""Kafka's text checkpoints: offsets by partition, and leader epochs (FORMAT.md, "Checkpoints"). Both have a version
+line, a row count and the rows."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -18,14 +15,14 @@ def parse_checkpoint(raw: bytes, where: str = "") -> dict[TopicPartition, int]:
 
     As in Kafka, the last row of a partition wins. A row with offset -1 is treated as absent.
     """
-    found: dict[TopicPartition, int] = {}
+    offsets: dict[TopicPartition, int] = {}
     for at, (topic, partition, offset) in parse_rows(raw, 3, where):
         tp = TopicPartition(topic, number(partition, at, where))
         if offset == _UNKNOWN_OFFSET:
-            found.pop(tp, None)
+            offsets.pop(tp, None)
         else:
-            found[tp] = number(offset, at, where)
-    return found
+            offsets[tp] = number(offset, at, where)
+    return offsets
 
 
 def read_checkpoint(path: Path) -> dict[TopicPartition, int] | None:

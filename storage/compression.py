@@ -1,8 +1,7 @@
-"""The codecs of Kafka: what a compressed batch holds behind its header (storage/FORMAT.md, "Compression").
+"""Kafka's compression codecs (FORMAT.md, "Compression").
 
-Decompression gives pieces of bounded size, so that a small hostile batch cannot take the memory: who joins
-them says how much is too much. All formats may consist of several frames (or members) in a row, as Kafka's
-own readers allow; a cut or damaged one raises CorruptFile.
+Data is decompressed in bounded chunks, so that a small malicious batch cannot exhaust memory. As in Kafka, every codec
+accepts concatenated frames. Truncated or corrupt input raises CorruptFile.
 """
 
 import zlib
@@ -19,11 +18,11 @@ from tierd.base.errors import CorruptFile
 from tierd.storage.zstdframes import frame_end
 
 PIECE_BYTES = 256 * 1024
-"""No piece is larger, save one snappy block, which knows only whole."""
+"""The maximum size of a decompressed chunk. A snappy block can be larger, because it cannot be split."""
 LIMIT_BYTES = 256 * 1024 * 1024
-"""Default for joining; Kafka's largest request is 100 MiB, uncompressed."""
+"""The default limit of `decompress`. Kafka's default request limit is 100 MiB."""
 
-_ZSTD_WINDOW_BYTES = 128 * 1024 * 1024  # the most that zstd's own tools and Kafka's reader accept
+_ZSTD_WINDOW_BYTES = 128 * 1024 * 1024  # the largest window that the zstd tools and Kafka accept
 _GZIP_WBITS = 31
 _XERIAL_MAGIC = b"\x82SNAPPY\x00"
 _XERIAL_HEADER = _XERIAL_MAGIC + b"\x00\x00\x00\x01\x00\x00\x00\x01"
@@ -31,12 +30,12 @@ _XERIAL_BLOCK_BYTES = 32 * 1024
 _LZ4_MAGIC = b"\x04\x22\x4d\x18"
 _XXH32_PRIMES = (2654435761, 2246822519, 3266489917, 668265263, 374761393)
 _U32_MASK = 0xFFFFFFFF
-_SNAPPY_MOST = 64
-"""A snappy copy of 3 bytes gives at most 64: a block that claims more than this ratio lies about its size."""
+_SNAPPY_MAX_RATIO = 64
+"""A 3-byte snappy copy yields at most 64 bytes, so a block that declares a higher ratio is corrupt."""
 
 
 class Codec(IntEnum):
-    """The codec bits of a batch; persisted, do not change."""
+    """The codec bits of a batch's attributes. The values are stored in the log."""
 
     NONE = 0
     GZIP = 1
@@ -45,12 +44,12 @@ class Codec(IntEnum):
     ZSTD = 4
 
 
-class _Damage(Exception):
-    """What is wrong, before it is known where."""
+class _DecodeError(Exception):
+    """A decoding error, to which `decompress_chunks` adds the file and position."""
 
 
 def pieces(codec: int, data: Buffer, where: str = "", position: int = 0) -> Iterator[Buffer]:
-    """The plain bytes of *data*, piece by piece. Raises CorruptFile (*where*, *position*) when they do not decode."""
+    """Yield the decompressed chunks of *data*. Raises CorruptFile, which reports *where* and *position*."""
     if codec == Codec.NONE:
         yield data
         return
@@ -59,15 +58,15 @@ def pieces(codec: int, data: Buffer, where: str = "", position: int = 0) -> Iter
         raise CorruptFile(where, position, f"unknown compression codec {codec}")
     try:
         yield from decode(memoryview(data))
-    except (_Damage, zlib.error, zstandard.ZstdError, cramjam.DecompressionError, RuntimeError) as error:
+    except (_DecodeError, zlib.error, zstandard.ZstdError, cramjam.DecompressionError, RuntimeError) as error:
         # lz4 raises a plain RuntimeError for broken frames
-        raise CorruptFile(where, position, f"broken {Codec(codec).name.lower()} data: {error}") from error
+        raise CorruptFile(where, position, f"corrupt {Codec(codec).name.lower()} data: {error}") from error
 
 
 def decompress(
     codec: int, data: Buffer, *, limit_bytes: int = LIMIT_BYTES, where: str = "", position: int = 0
 ) -> bytes:
-    """All plain bytes of *data*. Raises CorruptFile when they do not decode or are more than *limit_bytes*."""
+    """Decompress *data*. Raise CorruptFile if it is corrupt or the result exceeds *limit_bytes*."""
     if codec == Codec.NONE and memoryview(data).nbytes <= limit_bytes:
         return bytes(data)
     out = bytearray()
@@ -79,7 +78,7 @@ def decompress(
 
 
 def compress(codec: int, data: Buffer, *, level: int | None = None) -> bytes:
-    """*data* as Kafka's Java producer frames it; *level* only for gzip, lz4 and zstd."""
+    """Compress *data* with the framing of Kafka's Java producer. *level* applies to gzip, lz4 and zstd."""
     match Codec(codec):
         case Codec.NONE:
             return bytes(data)
@@ -87,7 +86,7 @@ def compress(codec: int, data: Buffer, *, level: int | None = None) -> bytes:
             packer = zlib.compressobj(zlib.Z_DEFAULT_COMPRESSION if level is None else level, wbits=_GZIP_WBITS)
             return packer.compress(data) + packer.flush()
         case Codec.SNAPPY:
-            return _xerial(memoryview(data))
+            return _encode_xerial(memoryview(data))
         case Codec.LZ4:
             packed: bytes = lz4.frame.compress(
                 data,
@@ -133,7 +132,7 @@ def _short_xxh32(data: memoryview) -> int:
     return state ^ state >> 16
 
 
-def _gzip(data: memoryview) -> Iterator[Buffer]:
+def _decode_gzip(data: memoryview) -> Iterator[Buffer]:
     rest: Buffer = data
     while memoryview(rest).nbytes:
         member = zlib.decompressobj(_GZIP_WBITS)
@@ -141,28 +140,28 @@ def _gzip(data: memoryview) -> Iterator[Buffer]:
         while not member.eof:
             piece = member.decompress(member.unconsumed_tail, PIECE_BYTES)
             if not piece and not member.unconsumed_tail and not member.eof:
-                raise _Damage("it is cut short")
+                raise _DecodeError("the stream is truncated")
             yield piece
         rest = member.unused_data
 
 
-def _snappy(data: memoryview) -> Iterator[Buffer]:
+def _decode_snappy(data: memoryview) -> Iterator[Buffer]:
     if data[: len(_XERIAL_MAGIC)] != _XERIAL_MAGIC:
         yield _snappy_block(data)
         return
     at = 0
     while at < data.nbytes:
-        if data[at : at + len(_XERIAL_MAGIC)] == _XERIAL_MAGIC:  # streams may follow one another
+        if data[at : at + len(_XERIAL_MAGIC)] == _XERIAL_MAGIC:  # streams may be concatenated
             at += len(_XERIAL_HEADER)
             continue
         size = int.from_bytes(data[at : at + 4], "big")
         at += 4
         if at + size > data.nbytes or not size:
-            raise _Damage("it is cut short")
+            raise _DecodeError("the stream is truncated")
         yield _snappy_block(data[at : at + size])
         at += size
     if at != data.nbytes:
-        raise _Damage("its stream header is cut short")
+        raise _DecodeError("the stream header is truncated")
 
 
 def _snappy_block(block: memoryview) -> Buffer:
@@ -172,39 +171,39 @@ def _snappy_block(block: memoryview) -> Buffer:
         shift += 7
         if byte < 0x80:
             break
-    if claimed > min(_SNAPPY_MOST * block.nbytes, LIMIT_BYTES):
-        raise _Damage(f"a block of {block.nbytes} bytes claims to hold {claimed}")
+    if claimed > min(_SNAPPY_MAX_RATIO * block.nbytes, LIMIT_BYTES):
+        raise _DecodeError(f"a block of {block.nbytes} bytes declares an impossible size of {claimed} bytes")
     plain: Buffer = cramjam.snappy.decompress_raw(block)
     return plain
 
 
-def _lz4(data: memoryview) -> Iterator[Buffer]:
+def _decode_lz4(data: memoryview) -> Iterator[Buffer]:
     rest: Buffer | None = data
     while rest is not None and memoryview(rest).nbytes:
         frame = lz4.frame.LZ4FrameDecompressor()
         yield frame.decompress(rest, max_length=PIECE_BYTES)
         while not frame.eof:
             if frame.needs_input:
-                raise _Damage("it is cut short")
+                raise _DecodeError("the stream is truncated")
             yield frame.decompress(b"", max_length=PIECE_BYTES)
         rest = frame.unused_data
 
 
-def _zstd(data: memoryview) -> Iterator[Buffer]:
+def _decode_zstd(data: memoryview) -> Iterator[Buffer]:
     unpacker = zstandard.ZstdDecompressor(max_window_size=_ZSTD_WINDOW_BYTES)
     at = 0
     while at < data.nbytes:
-        # The library ends a cut frame without a word, so the frame's end is found first.
+        # The library silently accepts a truncated frame, so find the end of the frame first.
         stop = frame_end(data, at)
         if stop is None:
-            raise _Damage("it is cut short or no zstd frame")
+            raise _DecodeError("the frame is truncated or invalid")
         with unpacker.stream_reader(data[at:stop], read_across_frames=False) as reader:
             while piece := reader.read(PIECE_BYTES):
                 yield piece
         at = stop
 
 
-def _xerial(data: memoryview) -> bytes:
+def _encode_xerial(data: memoryview) -> bytes:
     out = BytesIO()
     out.write(_XERIAL_HEADER)
     for start in range(0, data.nbytes, _XERIAL_BLOCK_BYTES):
@@ -215,8 +214,8 @@ def _xerial(data: memoryview) -> bytes:
 
 
 _DECODERS: dict[int, Callable[[memoryview], Iterator[Buffer]]] = {
-    Codec.GZIP: _gzip,
-    Codec.SNAPPY: _snappy,
-    Codec.LZ4: _lz4,
-    Codec.ZSTD: _zstd,
+    Codec.GZIP: _decode_gzip,
+    Codec.SNAPPY: _decode_snappy,
+    Codec.LZ4: _decode_lz4,
+    Codec.ZSTD: _decode_zstd,
 }

@@ -1,4 +1,4 @@
-"""What every log of one data directory shares."""
+"""The dependencies that all logs of one data directory share."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -24,9 +24,9 @@ class LogContext:
     indexes: IndexCache
     repairs: Repairs
     remake: Callable[[Segment, int], RemadeIndexes]
-    """Indexes of so many bytes of a segment's log; in any thread."""
+    """Rebuilds the indexes for the given number of bytes of a segment. Safe in any thread."""
     reserve: DiskReserve
     set_aside: SetAside
     trash: Trash
     persist_start: Callable[[TopicPartition, int], None]
-    """Make a partition's log start durable in the directory's checkpoint; returns at once when it is there already."""
+    """Durably checkpoints a partition's log start offset, unless the checkpoint already has it."""

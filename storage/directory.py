@@ -1,4 +1,4 @@
-"""One data directory: its lock and identity, its checkpoints, and the logs in it. Loop thread only unless said."""
+"""One data directory with its lock, identity, checkpoints and logs. Event loop thread only, unless noted."""
 
 import logging
 from collections import Counter
@@ -49,10 +49,10 @@ TopicIdFor = Callable[[TopicPartition], Uuid | None]
 
 FREQUENT_CHECKPOINTS = (names.REPLICATION_CHECKPOINT, names.CLEANER_CHECKPOINT)
 RARE_CHECKPOINTS = (names.RECOVERY_POINT_CHECKPOINT, names.LOG_START_CHECKPOINT)
-"""They are also written at once where something depends on them."""
+"""These are also written immediately when an operation depends on them."""
 CHECKPOINTS = (*FREQUENT_CHECKPOINTS, *RARE_CHECKPOINTS)
 
-NO_TOPIC_ID = "its partition.metadata is missing or broken, and nobody knows its topic's id"
+NO_TOPIC_ID = "its partition.metadata is missing or corrupt, and its topic id is unknown"
 _NO_BROKER_EPOCH = -1
 _REBUILD_INTERVAL_BYTES = 4 * KIB
 DEFAULT_RESERVE_BYTES = 256 * MIB
@@ -63,22 +63,22 @@ def _no_topic_id(_: TopicPartition) -> Uuid | None:
 
 
 class LogDirectory:
-    """Opened with `open`, or with `lock` and then `load`; given up with `close`."""
+    """Create it with `open`, or with `lock` followed by `load`, and release it with `close`."""
 
     def __init__(
         self, path: Path, disk: Disk, clock: Clock, lock: DirectoryLock, set_aside: Path, reserve: int
     ) -> None:
         self.path = path
         self.health = DirectoryHealth(path)
-        """Says when the disk has failed: then nothing here is served any more, until a restart."""
+        """Records a disk failure, which takes the directory offline until the next restart."""
         disk = WatchedDisk(disk, self.health)
         self.logs: dict[TopicPartition, Log] = {}
         self.unidentified: dict[TopicPartition, Path] = {}
-        """Partition directories whose topic id nobody knows."""
+        """The partition directories whose topic id is unknown."""
         self.read_only: dict[TopicPartition, Log] = {}
-        """The logs in them, where there are any: to be read, and never to be written to, rolled or dropped."""
+        """The logs of `unidentified` partitions. They are never appended to, rolled or deleted."""
         self.strange: list[str] = []
-        """Names in the directory that mean nothing here; left alone."""
+        """The names of unrecognized entries, which are left untouched."""
         self._disk = disk
         self._clock = clock
         self._lock = lock
@@ -91,20 +91,18 @@ class LogDirectory:
         self.trash = Trash(disk, clock)
         self.doomed = Doomed(path, disk, clock)
         self.repairs = Repairs()
-        self._context = LogContext(
+        self.context = LogContext(
             disk=disk,
             clock=clock,
             fds=self._fds,
-            indexes=IndexCache(self._remake, partial(remake_aborted, disk, self.set_aside), self.repairs),
+            indexes=IndexCache(self._rebuild_indexes, partial(remake_aborted, disk, self.set_aside), self.repairs),
             repairs=self.repairs,
-            remake=self._remake,
+            remake=self._rebuild_indexes,
             reserve=DiskReserve(path, disk, clock, reserve),
             set_aside=self.set_aside,
             trash=self.trash,
             persist_start=self.starts.persist,
         )
-        self.context = self._context
-        """What its logs share."""
         self.directory_id: Uuid
         self.cluster_id: str
         self.zookeeper_mode = False
@@ -125,7 +123,7 @@ class LogDirectory:
         topic_id_for: TopicIdFor = _no_topic_id,
         reserve_bytes: int = DEFAULT_RESERVE_BYTES,
     ) -> "LogDirectory":
-        """`lock` and `load` in one."""
+        """Call `lock`, then `load`."""
         self = cls.lock(
             path, disk, clock, node_id=node_id, cluster_id=cluster_id, set_aside=set_aside, reserve_bytes=reserve_bytes
         )
@@ -148,10 +146,8 @@ class LogDirectory:
         set_aside: Path,
         reserve_bytes: int = DEFAULT_RESERVE_BYTES,
     ) -> "LogDirectory":
-        """Lock the directory, made when missing, and learn whose it is. Nothing else is read or changed.
-
-        Raises StartRefused when it is locked or somebody else's, DiskFull, OSError.
-        """
+        """Create the directory if needed, lock it and establish its identity. No log is read or changed. Raises
+        DiskFull, OSError, and StartRefused if it is locked or belongs to another node or cluster."""
         make_folder(disk, path)
         self = cls(path, disk, clock, DirectoryLock(path), set_aside, reserve_bytes)
         try:
@@ -172,36 +168,36 @@ class LogDirectory:
         topic_id_for: TopicIdFor = _no_topic_id,
         on_progress: OnProgress = no_progress,
     ) -> None:
-        """Open every log, several at a time, repairing what an unclean stop left. Any thread, as long as it is the
-        only one that uses the directory; *settings_for* and *topic_id_for* are called in it.
+        """Load all logs in parallel, recovering them after an unclean shutdown.
 
-        *topic_id_for* knows ids whose `partition.metadata` is gone. Raises DiskFull, OSError, and what *on_progress*
-        raises: then only `close` may follow.
+        Safe in any thread that has exclusive use of the directory; that thread calls *settings_for* and *topic_id_for*,
+        which supplies the id if `partition.metadata` is missing. After DiskFull, OSError or an error from
+        *on_progress*, only `close` may be called.
         """
-        begun_ms = self._clock.monotonic_ms()
+        started_ms = self._clock.monotonic_ms()
         marker = self.path / names.CLEAN_SHUTDOWN
         clean = marker.exists()
         points = self._files.read(names.RECOVERY_POINT_CHECKPOINT)
         starts = self._files.read(names.LOG_START_CHECKPOINT)
-        found = []
-        for tp, directory in sorted(self._partitions().items()):
+        to_load = []
+        for tp, directory in sorted(self._list_partitions().items()):
             given = Checkpoints(clean=clean, recovery_point=points.get(tp, 0), log_start=starts.get(tp))
-            topic_id, settings = self._identified(tp, directory, topic_id_for), settings_for(tp)
+            topic_id, settings = self._resolve_topic_id(tp, directory, topic_id_for), settings_for(tp)
             if topic_id is None and tp in self.unidentified and any(directory.glob(f"*{names.Suffix.LOG}")):
                 topic_id, settings = stand_in_id(tp.topic), replace(settings, remote_storage_enable=False)
             if topic_id is not None:
-                one = Found(name=tp, topic_id=topic_id, directory=directory, settings=settings, given=given)
-                found.append(one)
+                partition = Found(name=tp, topic_id=topic_id, directory=directory, settings=settings, given=given)
+                to_load.append(partition)
         for topic, count in Counter(tp.topic for tp in self.unidentified).items():
             fields = {"topic": topic, "partitions": count}
             log.error("topic has no id and is read-only; see `tierd assign-ids --help`", extra=fields)
-        meter = Meter(self.path, len(found), on_progress)
-        for one, loaded in zip(found, open_logs(self._context, found, meter), strict=True):
-            opened = self._opened(one, loaded)
-            if one.name in self.unidentified:
-                self._for_reading(opened)
+        meter = Meter(self.path, len(to_load), on_progress)
+        for partition, loaded in zip(to_load, open_logs(self.context, to_load, meter), strict=True):
+            opened = self._build_log(partition, loaded)
+            if partition.name in self.unidentified:
+                self._register_read_only(opened)
             else:
-                self.logs[one.name] = opened
+                self.logs[partition.name] = opened
         cleaned = self._files.read(names.CLEANER_CHECKPOINT)
         for tp, opened in self.logs.items():
             opened.compaction.know(cleaned.get(tp))
@@ -214,15 +210,15 @@ class LogDirectory:
         self.starts.kept = self._kept_rows[names.LOG_START_CHECKPOINT]
         self.starts.know({tp: starts[tp] for tp in self.logs if tp in starts})
         if clean:
-            # From here on the files change: a crash must find the directory unclean.
+            # The files may change from here on, so a crash must count as an unclean shutdown.
             self._disk.unlink(marker)
-        self._disk.fsync_dir(self.path)  # what was read of checkpoints must not be forgotten by a second cut either
+        self._disk.fsync_dir(self.path)  # the checkpoints just read must survive another power failure
         reread = {"segments": meter.segments_read, "bytes": meter.bytes_read}
-        took_ms = self._clock.monotonic_ms() - begun_ms
-        log.info("logs opened", extra={"directory": str(self.path), "logs": len(found), **reread, "took_ms": took_ms})
+        took_ms = self._clock.monotonic_ms() - started_ms
+        log.info("logs opened", extra={"directory": str(self.path), "logs": len(to_load), **reread, "took_ms": took_ms})
 
-    def _partitions(self) -> dict[TopicPartition, Path]:
-        """The partition directories; those on their way out are noted for `purge`."""
+    def _list_partitions(self) -> dict[TopicPartition, Path]:
+        """Return the partition directories, and queue the `-delete` directories for `purge`."""
         listing = list_log_directory(self.path)
         for path, marked in listing.marked.items():
             if marked.mark is names.DirectoryMark.DELETE:
@@ -232,7 +228,7 @@ class LogDirectory:
         self.strange = sorted((*self.strange, *listing.other))
         return dict(listing.partitions)
 
-    def _identified(self, tp: TopicPartition, directory: Path, topic_id_for: TopicIdFor) -> Uuid | None:
+    def _resolve_topic_id(self, tp: TopicPartition, directory: Path, topic_id_for: TopicIdFor) -> Uuid | None:
         known = topic_id_of(directory)
         topic_id = known or topic_id_for(tp)
         if is_internal(tp.topic) and (topic_id is None or topic_id_for(tp) == stand_in_id(tp.topic)):
@@ -244,122 +240,131 @@ class LogDirectory:
             self.unidentified[tp] = directory
         elif known is None:
             write_topic_id(directory, self._disk, topic_id)
-        if topic_id is not None:  # offsets may have been found lost while it was not known
-            self.set_aside.gap_file(tp, topic_id).take_over(self._gaps_of_nobody(tp))
+        if topic_id is not None:  # gaps may have been recorded while the id was unknown
+            self.set_aside.gap_file(tp, topic_id).take_over(self._placeholder_gap_file(tp))
         return topic_id
 
-    def _gaps_of_nobody(self, tp: TopicPartition) -> GapFile:
+    def _placeholder_gap_file(self, tp: TopicPartition) -> GapFile:
         return self.set_aside.gap_file(tp, stand_in_id(tp.topic))
 
-    def _for_reading(self, opened: Log) -> None:
-        """Show all that was found, once it is on the disk where the settings ask for that. Raises TierdError."""
+    def _register_read_only(self, opened: Log) -> None:
+        """Make *opened* read-only, and flush it if its records are otherwise invisible. Raises TierdError."""
         opened.read_only = f"{opened.name} is read-only: {NO_TOPIC_ID}"
         self.read_only[opened.name] = opened
-        opened.log_start = opened.local_start  # what the bucket has of it is nobody's to read
+        opened.log_start = opened.local_start  # without a topic id, its remote segments cannot be read
         if opened.high_watermark < opened.log_end and (job := opened.unflushed(active=True)) is not None:
             job.run()
             opened.flushed(job)
 
-    def _opened(self, found: Found, loaded: LoadedLog) -> Log:
+    def _build_log(self, partition: Found, loaded: LoadedLog) -> Log:
         for cut in loaded.cuts:
-            facts = {"partition": str(found.name), "base": cut.base, "position": cut.position, "bytes": cut.size_bytes}
-            log.warning("cut and set aside: %s", cut.reason, extra=facts)
-        opened = Log(self._context, found.name, found.topic_id, found.directory, found.settings, loaded)
+            fields = {
+                "partition": str(partition.name),
+                "base": cut.base,
+                "position": cut.position,
+                "bytes": cut.size_bytes,
+            }
+            log.warning(
+                "truncated a segment and moved the removed bytes to the set-aside directory: %s",
+                cut.reason,
+                extra=fields,
+            )
+        opened = Log(self.context, partition.name, partition.topic_id, partition.directory, partition.settings, loaded)
         for start, stop in opened.gaps:
-            log.error("offsets are lost", extra={"partition": str(found.name), "start": start, "stop": stop})
+            log.error("offsets are lost", extra={"partition": str(partition.name), "start": start, "stop": stop})
         return opened
 
-    def _remake(self, segment: Segment, size_bytes: int) -> RemadeIndexes:
-        log.warning("an index is missing or wrong, rebuilding it", extra={"log": segment.where})
+    def _rebuild_indexes(self, segment: Segment, size_bytes: int) -> RemadeIndexes:
+        log.warning("rebuilding a missing or corrupt index", extra={"log": segment.where})
         return remake(self._disk, segment, _REBUILD_INTERVAL_BYTES, size_bytes)
 
-    # -- partitions come and go --
+    # -- creating and deleting partitions --
 
     def make(self, tp: TopicPartition, topic_id: Uuid, settings: TopicSettings) -> Log:
-        """A new, empty log of a topic that the registry has durably, not yet one of `logs`. Any thread.
-
-        Raises FileExistsError, DiskFull, OSError.
-        """
+        """Create an empty log for a topic that is durably registered; `adopt` then adds it to `logs`. Safe in any
+        thread. Raises FileExistsError, DiskFull, OSError."""
         directory = self.path / names.partition_directory(tp)
         if tp in self.logs or (directory.is_dir() and any(directory.glob(f"*{names.Suffix.LOG}"))):
-            raise FileExistsError(f"{directory} has a log already")
-        for name in CHECKPOINTS:  # what they say of an older partition of this name must not hold for this one
+            raise FileExistsError(f"{directory} already contains a log")
+        for name in CHECKPOINTS:  # entries of an earlier partition with this name must not apply to the new one
             self._files.strike(name, tp)
-        self._gaps_of_nobody(tp).forget()
+        self._placeholder_gap_file(tp).forget()
         self._disk.mkdir(directory)
         if not is_internal(tp.topic) or topic_id != stand_in_id(tp.topic):
             write_topic_id(directory, self._disk, topic_id)
         given = Checkpoints(clean=True, log_start=0)
         found = Found(name=tp, topic_id=topic_id, directory=directory, settings=settings, given=given)
-        return self._opened(found, load_log(self._context, directory, tp, topic_id, settings, given))
+        return self._build_log(found, load_log(self.context, directory, tp, topic_id, settings, given))
 
     def adopt(self, made: Log) -> None:
-        """A log that `make` has made is one of `logs` from now on."""
+        """Add a log returned by `make` to `logs`."""
         self.unidentified.pop(made.name, None)
         for rows in self._kept_rows.values():
             rows.pop(made.name, None)
         self.logs[made.name] = made
 
     def create(self, tp: TopicPartition, topic_id: Uuid, settings: TopicSettings) -> Log:
-        """`make` and `adopt` in one."""
-        made = self.make(tp, topic_id, settings)
-        self.adopt(made)
-        return made
+        """Call `make`, then `adopt`."""
+        created = self.make(tp, topic_id, settings)
+        self.adopt(created)
+        return created
 
     def remove(self, tp: TopicPartition) -> None:
-        """Take a partition out: its directory gets a `-delete` name, durable when this returns; `purge` empties it."""
+        """Delete a partition by durably renaming its directory to a `-delete` name. `purge` removes the files."""
         self.doomed.doom(self.withdraw(tp))
 
     def withdraw(self, tp: TopicPartition) -> Leaving:
-        """A log of `logs` no more, its descriptors given back; its directory is still to be doomed."""
+        """Close a log and remove it from `logs`. The caller must pass the result to `doomed`."""
         self.logs[tp].close()
         self.logs[tp].forget()
-        return self._leaving(tp)
+        return self._detach(tp)
 
     def let_go(self, tp: TopicPartition) -> None:
-        """As `remove`, of a log that goes on elsewhere."""
-        self.doomed.doom(self._leaving(tp))
+        """Like `remove`, but leave the log open because it has moved to another data directory."""
+        self.doomed.doom(self._detach(tp))
 
-    def _leaving(self, tp: TopicPartition) -> Leaving:
-        gone = self.logs.pop(tp)
+    def _detach(self, tp: TopicPartition) -> Leaving:
+        removed = self.logs.pop(tp)
         self.starts.forget(tp)
-        return Leaving(tp, names.partition_directory(tp), gone.settings.file_delete_delay_ms)
+        return Leaving(tp, names.partition_directory(tp), removed.settings.file_delete_delay_ms)
 
     def purge(self) -> int:
-        """Unlink what was evicted or deleted long enough ago; the number of files. Any thread; one at a time."""
+        """Unlink deleted files whose delay has passed, and return their number. Any thread, one call at a time."""
         return self.trash.empty() + self.doomed.purge()
 
-    # -- a partition moves in from another directory: copy_of, rounds, take_in here, let_go there --
+    # -- moving a partition here: `copy_of`, copy rounds, `take_in`, then `let_go` on the source --
 
     def copy_of(self, found: Log, home: "LogDirectory") -> FolderCopy:
-        """A copy of a log of *home*, to be made in a `-future` folder here."""
+        """Prepare to copy the log *found* from *home* into a `-future` directory here."""
         folder = names.marked_directory(found.name, uuid4(), names.DirectoryMark.FUTURE)
         return FolderCopy(found.directory, self.path / folder, self._disk, home.health, self._reserve_bytes)
 
     def take_in(self, found: Log, copy: FolderCopy) -> None:
-        """The copy, whole and durable, gets the partition's name, and the log goes on in it. When this raises
-        (DiskFull, OSError) the log is where it was, though the name may last."""
+        """Rename the complete, durable *copy* to the partition's name and switch the log to it. After DiskFull or
+        OSError the log still uses its old directory, although the rename may have happened."""
         directory = self.path / names.partition_directory(found.name)
         if found.start_must_be_kept:
             self.starts.persist(found.name, found.log_start)
         self._disk.replace(copy.target, directory)
         self._disk.fsync_dir(self.path)
-        found.rehome(self._context, directory)
+        found.rehome(self.context, directory)
         self.logs[found.name] = found
 
     def discard(self, tp: TopicPartition, name: str) -> None:
-        """Drop the copy *name* of a move that was given up; fine when it is not there. Raises OSError."""
+        """Delete the directory *name* of an abandoned move, if it exists. Raises OSError."""
         if (self.path / name).is_dir():
             self.doomed.doom(Leaving(tp, name, 0))
 
     # -- checkpoints --
 
     def checkpoint_job(self, files: Collection[str] = CHECKPOINTS) -> Callable[[], None]:
-        """Fix what checkpoint *files* should say now; call the result in any thread to write those that changed."""
-        points = {tp: found.recovery_point for tp, found in self.logs.items()}
-        marks = {tp: found.high_watermark for tp, found in self.logs.items()}
+        """Capture the contents of the checkpoint *files*. The result writes those that changed, in any thread."""
+        points = {tp: partition_log.recovery_point for tp, partition_log in self.logs.items()}
+        marks = {tp: partition_log.high_watermark for tp, partition_log in self.logs.items()}
         starts = self.starts.rows()
-        cleaned = {tp: to for tp, found in self.logs.items() if (to := found.compaction.cleaned_to) is not None}
+        cleaned = {
+            tp: to for tp, partition_log in self.logs.items() if (to := partition_log.compaction.cleaned_to) is not None
+        }
         prepared = [
             self._files.prepare(name, {**self._kept_rows.get(name, {}), **rows})
             for name, rows in (
@@ -378,20 +383,18 @@ class LogDirectory:
         return write
 
     def write_checkpoints(self) -> None:
-        """Durable when it returns. Raises DiskFull, OSError."""
+        """Durably write all checkpoints. Raises DiskFull, OSError."""
         self.checkpoint_job()()
         self.starts.know(self.starts.rows())
 
-    # -- the end --
-
     def close(self, clean: bool) -> None:
-        """Give everything up. *clean* flushes and trims first, so that the next start recovers nothing."""
+        """Close all logs and unlock. With *clean*, flush them first so that the next startup needs no recovery."""
         try:
             if clean and self.health.reason is None and flush_all((*self.logs.values(), *self.read_only.values())):
                 self.write_checkpoints()
                 publish(self._disk, self.path / names.CLEAN_SHUTDOWN, encode_clean_shutdown(_NO_BROKER_EPOCH))
         finally:
-            for found in (*self.logs.values(), *self.read_only.values()):
-                found.close()
+            for partition_log in (*self.logs.values(), *self.read_only.values()):
+                partition_log.close()
             self._fds.close()
             self._lock.release()

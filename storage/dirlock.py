@@ -1,4 +1,4 @@
-"""The lock of a data directory, the one that Kafka's Java sees: `fcntl.lockf` on `.lock` (`flock` is another one)."""
+"""The lock on a data directory. It uses `fcntl.lockf` on `.lock`, because Kafka's JVM does not see `flock` locks."""
 
 import errno
 import fcntl
@@ -10,11 +10,11 @@ from tierd.storage.names import LOCK
 
 
 class DirectoryLock:
-    """Held from construction to `release`. The file is opened once and never again in this process: closing any other
-    descriptor of it would give the lock away."""
+    """Held from construction until `release`. This process must not open the file a second time, because closing any
+    descriptor of it releases the lock."""
 
     def __init__(self, directory: Path) -> None:
-        """Raises StartRefused when another process holds it; OSError when the directory cannot be used."""
+        """Raise StartRefused if another process holds the lock, or OSError if the directory is unusable."""
         self._path = directory / LOCK
         self._fd = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
         try:

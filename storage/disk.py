@@ -1,4 +1,4 @@
-"""The real disk: every durable write, rename and unlink of tierd goes through PosixDisk (seam: tierd/base/disk.py)."""
+"""The POSIX implementation of `tierd.base.disk.Disk`, which performs every durable write, rename and unlink."""
 
 import errno
 import os
@@ -10,23 +10,23 @@ from typing_extensions import Buffer
 
 from tierd.base.errors import DiskFull
 
-_FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
+_NO_SPACE_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT})
 _FILE_MODE = 0o644
 
 
 @contextmanager
-def _full_is_disk_full(path: Path) -> Iterator[None]:
-    """Turn "no space" and "over quota" into DiskFull; every other OSError passes as it is."""
+def _translate_disk_full(path: Path) -> Iterator[None]:
+    """Translate ENOSPC and EDQUOT to DiskFull."""
     try:
         yield
     except OSError as error:
-        if error.errno in _FULL:
+        if error.errno in _NO_SPACE_ERRNOS:
             raise DiskFull(f"{path}: {error.strerror}; free space on this file system") from error
         raise
 
 
 class PosixFile:
-    """An open file for reading and writing; see DiskFile."""
+    """The POSIX implementation of `DiskFile`."""
 
     __slots__ = ("_fd", "_path")
 
@@ -42,25 +42,25 @@ class PosixFile:
         try:
             written = os.pwrite(self._fd, data, position)
         except OSError as error:
-            if error.errno in _FULL:
+            if error.errno in _NO_SPACE_ERRNOS:
                 raise DiskFull(f"{self._path}: {error.strerror}; free space on this file system") from error
             raise
         view = memoryview(data)
         if written < view.nbytes:
-            self._finish(view.cast("B"), written, position)
+            self._write_rest(view.cast("B"), written, position)
 
-    def _finish(self, view: memoryview, written: int, position: int) -> None:
-        """Go on after a short write: either the rest fits or the error says why not."""
-        with _full_is_disk_full(self._path):
+    def _write_rest(self, view: memoryview, written: int, position: int) -> None:
+        """Write the rest after a short write, which either succeeds or reports the cause."""
+        with _translate_disk_full(self._path):
             while written < len(view):
                 written += os.pwrite(self._fd, view[written:], position + written)
 
     def truncate(self, size_bytes: int) -> None:
-        with _full_is_disk_full(self._path):
+        with _translate_disk_full(self._path):
             os.ftruncate(self._fd, size_bytes)
 
     def fsync(self) -> None:
-        with _full_is_disk_full(self._path):
+        with _translate_disk_full(self._path):
             os.fsync(self._fd)
 
     def close(self) -> None:
@@ -70,15 +70,15 @@ class PosixFile:
 
 
 class PosixDisk:
-    """Durable file operations on the machine's own file systems; safe to use from several threads."""
+    """Durable file operations on local file systems. Thread-safe."""
 
     def open(self, path: Path, *, create: bool = False) -> PosixFile:
         flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT if create else 0)
-        with _full_is_disk_full(path):
+        with _translate_disk_full(path):
             return PosixFile(os.open(path, flags, _FILE_MODE), path)
 
     def write_new(self, path: Path, data: Buffer) -> None:
-        with _full_is_disk_full(path):
+        with _translate_disk_full(path):
             fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, _FILE_MODE)
         file = PosixFile(fd, path)
         try:
@@ -87,14 +87,14 @@ class PosixDisk:
             file.close()
 
     def fsync_file(self, path: Path) -> None:
-        # Read-only is enough: fsync works on the inode, and a file that somebody made read-only can still be flushed.
+        # fsync acts on the inode, so a read-only descriptor suffices and also works for a write-protected file.
         self._fsync(path, os.O_RDONLY | os.O_CLOEXEC)
 
     def fsync_dir(self, path: Path) -> None:
         self._fsync(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
 
     def _fsync(self, path: Path, flags: int) -> None:
-        with _full_is_disk_full(path):
+        with _translate_disk_full(path):
             fd = os.open(path, flags)
             try:
                 os.fsync(fd)
@@ -102,18 +102,18 @@ class PosixDisk:
                 os.close(fd)
 
     def replace(self, source: Path, target: Path) -> None:
-        with _full_is_disk_full(target):
+        with _translate_disk_full(target):
             os.replace(source, target)
 
     def link_new(self, source: Path, target: Path) -> None:
-        with _full_is_disk_full(target):
+        with _translate_disk_full(target):
             os.link(source, target)
 
     def unlink(self, path: Path) -> None:
         os.unlink(path)
 
     def mkdir(self, path: Path) -> None:
-        with _full_is_disk_full(path):
+        with _translate_disk_full(path):
             os.makedirs(path, exist_ok=True)
 
     def rmdir(self, path: Path) -> None:

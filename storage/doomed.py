@@ -1,4 +1,4 @@
-"""Partition directories on their way out: renamed first, emptied and removed when their time has come."""
+"""Deletion of partition directories: they get a `-delete` name at once and are removed after a delay."""
 
 from collections import deque
 from collections.abc import Iterable
@@ -15,7 +15,7 @@ from tierd.storage import names
 
 @dataclass(frozen=True, slots=True)
 class Leaving:
-    """A directory that gets a `-delete` name: of which partition, its name now, and how long its files stay."""
+    """A partition directory to delete, with its current name and the delay before its files are removed."""
 
     partition: TopicPartition
     folder: str
@@ -23,7 +23,7 @@ class Leaving:
 
 
 class Doomed:
-    """Of one data directory. Any thread."""
+    """Deletes the partition directories of one data directory. Usable from any thread."""
 
     def __init__(self, path: Path, disk: Disk, clock: Clock) -> None:
         self._path = path
@@ -32,25 +32,25 @@ class Doomed:
         self._waiting: deque[tuple[int, Path]] = deque()
 
     def found(self, directory: Path) -> None:
-        """One that an earlier run has renamed."""
+        """Queue a `-delete` directory left by an earlier run."""
         self._waiting.append((0, directory))
 
     def doom(self, leaving: Leaving) -> None:
-        """Rename the directory, durable when this returns. Raises DiskFull, OSError."""
+        """Durably rename the directory and queue it for `purge`. Raises DiskFull, OSError."""
         self._rename(leaving)
         self._disk.fsync_dir(self._path)
 
     def doom_all(self, leaving: Iterable[Leaving]) -> dict[TopicPartition, DiskFull | OSError]:
-        """The same for many, with one fsync; those that are not renamed, or not known to be, and why."""
+        """Like `doom` for many directories with one fsync. Return the errors of those not durably renamed."""
         failed: dict[TopicPartition, DiskFull | OSError] = {}
         renamed = []
-        for one in leaving:
+        for deletion in leaving:
             try:
-                self._rename(one)
+                self._rename(deletion)
             except (DiskFull, OSError) as error:
-                failed[one.partition] = error
+                failed[deletion.partition] = error
             else:
-                renamed.append(one.partition)
+                renamed.append(deletion.partition)
         try:
             self._disk.fsync_dir(self._path)
         except (DiskFull, OSError) as error:
@@ -63,7 +63,7 @@ class Doomed:
         self._waiting.append((self._clock.monotonic_ms() + leaving.delay_ms, target))
 
     def purge(self) -> int:
-        """Remove those whose time has come; the number of files. One call at a time."""
+        """Remove the directories whose delay has passed, and return the number of files. One call at a time."""
         count = 0
         now_ms = self._clock.monotonic_ms()
         for _ in range(len(self._waiting)):
@@ -75,7 +75,7 @@ class Doomed:
         return count
 
     def _remove(self, directory: Path) -> int:
-        """With folders that are none of ours: to unlink one is an error, and would take all of the disk offline."""
+        """Recurse into foreign subdirectories, because a failed unlink would take the data directory offline."""
         count = 0
         for path in list(directory.iterdir()):
             if path.is_dir() and not path.is_symlink():

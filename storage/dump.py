@@ -1,7 +1,5 @@
-"""Any file of a data directory as lines for people and programs: what `tierd dump` prints.
-
-Damage never ends a dump: what can be read is shown, then a `problem` line says where and why it ends.
-"""
+"""Decodes the files of a data directory for `tierd dump`. Corruption does not abort a dump: the readable entries are
+followed by a `problem` line with the position and cause."""
 
 import base64
 import json
@@ -30,7 +28,7 @@ Fact = str | int | bool | None | dict[str, str] | list[list["Fact"]]
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """One entry of one file. `problem` as its kind says that the file is damaged."""
+    """One entry of a file. The kind `problem` reports corruption."""
 
     kind: str
     facts: dict[str, Fact]
@@ -50,38 +48,38 @@ _CHECKPOINTS = (
 
 
 def dump_file(path: Path, *, records: bool = False) -> Iterator[Line]:
-    """The lines of one file, lazily; *records* also shows what the batches of a `.log` hold.
-
-    A file that is none of Kafka's gives one `unknown` line. Raises OSError.
-    """
-    suffix, base = _segment_part(path.name)
+    """Yield the entries of a file, or one `unknown` line if it is not a Kafka file. With *records*, also decode the
+    records of a `.log`. Raises OSError."""
+    suffix, base = _classify(path.name)
     if suffix is names.Suffix.LOG:
-        yield from _guarded(_log(path, base, records))
+        yield from _report_corruption(_log(path, base, records))
         return
     read = _WITH_BASE.get(suffix) if suffix else None
     if read is not None:
-        yield from _guarded(read(path.read_bytes(), base or 0, path.name))
+        yield from _report_corruption(read(path.read_bytes(), base or 0, path.name))
         return
     parse = _BY_SUFFIX.get(suffix) if suffix else _BY_NAME.get(path.name)
     if parse is None:
         yield Line("unknown", {"bytes": path.stat().st_size})
     else:
-        yield from _guarded(parse(path.read_bytes(), path.name))
+        yield from _report_corruption(parse(path.read_bytes(), path.name))
 
 
 def files_under(path: Path) -> Iterator[Path]:
-    """*path* itself, or every file below it by name; links are not followed."""
+    """Yield *path* if it is a file, or else all files below it in name order. Symbolic links are not followed."""
     if not path.is_dir():
         yield path
         return
-    for folder, folders, found in os.walk(path):
+    for folder, folders, files in os.walk(path):
         folders.sort()
-        yield from (Path(folder, name) for name in sorted(found))
+        yield from (Path(folder, name) for name in sorted(files))
 
 
 def as_text(line: Line) -> str:
-    """`kind key=value ...`; None and False are left out."""
-    shown = (f"{key}={_word(value)}" for key, value in line.facts.items() if value is not None and value is not False)
+    """Format *line* as `kind key=value ...`, omitting None and False."""
+    shown = (
+        f"{key}={_format_value(value)}" for key, value in line.facts.items() if value is not None and value is not False
+    )
     return " ".join((line.kind, *shown))
 
 
@@ -89,16 +87,16 @@ def as_json(path: Path, line: Line) -> str:
     return json.dumps({"file": str(path), "kind": line.kind, **line.facts})
 
 
-def _word(value: Fact) -> str:
+def _format_value(value: Fact) -> str:
     if isinstance(value, str):
         if re.fullmatch(r"[\w.:/+-]+", value):
             return value
-        return json.dumps(value, ensure_ascii=not value.isprintable())  # nothing that a terminal would obey
+        return json.dumps(value, ensure_ascii=not value.isprintable())  # escapes terminal control characters
     return json.dumps(value)
 
 
-def _segment_part(name: str) -> tuple[names.Suffix | None, int | None]:
-    """Also for a copy under another name: its suffix tells what it is, only the base stays unknown."""
+def _classify(name: str) -> tuple[names.Suffix | None, int | None]:
+    """Return the suffix and base offset. A renamed copy is recognized by its suffix, but has no base offset."""
     parsed = names.parse_segment_file(name)
     if parsed is not None:
         return parsed.suffix, parsed.offset
@@ -106,7 +104,7 @@ def _segment_part(name: str) -> tuple[names.Suffix | None, int | None]:
     return (names.Suffix(suffix), None) if suffix in set(names.Suffix) else (None, None)
 
 
-def _guarded(lines: Iterable[Line]) -> Iterator[Line]:
+def _report_corruption(lines: Iterable[Line]) -> Iterator[Line]:
     try:
         yield from lines
     except CorruptFile as error:
@@ -124,15 +122,17 @@ def _log(path: Path, base: int | None, records: bool) -> Iterator[Line]:
             yield _batch(position, header)
             if records:
                 batch = os.pread(fd, header.size_bytes, position)
-                yield from _guarded(_record(record, header) for record in iter_records(batch, header, path.name))
-        if scan.problem is not None and _is_room(fd, scan.good_bytes, size_bytes):
+                yield from _report_corruption(
+                    _record(record, header) for record in iter_records(batch, header, path.name)
+                )
+        if scan.problem is not None and _is_preallocated(fd, scan.good_bytes, size_bytes):
             yield Line("room", {"position": scan.good_bytes, "bytes": size_bytes - scan.good_bytes})
         else:
             scan.require_whole()
 
 
-def _is_room(fd: int, position: int, stop: int) -> bool:
-    """Whether only zeros follow: a preallocated log, not a damaged one."""
+def _is_preallocated(fd: int, position: int, stop: int) -> bool:
+    """Return whether the range contains only zeros, which indicates preallocation rather than corruption."""
     while position < stop:
         piece = os.pread(fd, min(1024 * 1024, stop - position), position)
         if not piece or any(piece):
@@ -155,9 +155,9 @@ def _batch(position: int, header: BatchHeader) -> Line:
             "max_timestamp_ms": header.max_timestamp_ms,
             "log_append_time": header.log_append_time,
             "leader_epoch": header.leader_epoch,
-            "producer_id": _some(header.producer_id),
-            "producer_epoch": _some(header.producer_epoch),
-            "base_sequence": _some(header.base_sequence),
+            "producer_id": _optional(header.producer_id),
+            "producer_epoch": _optional(header.producer_epoch),
+            "base_sequence": _optional(header.base_sequence),
             "transactional": header.transactional,
             "control": header.control,
             "delete_horizon": header.delete_horizon,
@@ -168,23 +168,23 @@ def _batch(position: int, header: BatchHeader) -> Line:
 
 
 def _record(record: Record, header: BatchHeader) -> Line:
-    facts: dict[str, Fact] = {"offset": record.offset, "timestamp_ms": record.timestamp_ms}
+    fields: dict[str, Fact] = {"offset": record.offset, "timestamp_ms": record.timestamp_ms}
     if header.control:
         kind, epoch = parse_control(record)
-        facts["control"] = ControlType(kind).name.lower() if kind in set(ControlType) else kind
-        facts["coordinator_epoch"] = epoch
+        fields["control"] = ControlType(kind).name.lower() if kind in set(ControlType) else kind
+        fields["coordinator_epoch"] = epoch
     else:
-        facts["key"] = _readable(record.key)
-        facts["value"] = _readable(record.value)
+        fields["key"] = _readable(record.key)
+        fields["value"] = _readable(record.value)
         if record.headers:
-            facts["headers"] = [
+            fields["headers"] = [
                 [_readable(name.encode("utf-8", "surrogateescape")), _readable(value)] for name, value in record.headers
             ]
-    return Line("record", facts)
+    return Line("record", fields)
 
 
 def _readable(field: bytes | None) -> Fact:
-    """Text as text, everything else as base64."""
+    """Return *field* as text if it is valid UTF-8, and as base64 otherwise."""
     if field is None:
         return None
     try:
@@ -193,7 +193,7 @@ def _readable(field: bytes | None) -> Fact:
         return {"base64": base64.b64encode(field).decode()}
 
 
-def _some(number: int) -> int | None:
+def _optional(number: int) -> int | None:
     return None if number == -1 else number
 
 

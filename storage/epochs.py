@@ -1,4 +1,4 @@
-"""The file `leader-epoch-checkpoint` (storage/FORMAT.md, "Leader epochs"): which epoch begins at which offset."""
+"""The `leader-epoch-checkpoint` file, which maps each leader epoch to its start offset."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -15,14 +15,14 @@ class EpochEntry:
 
 
 def parse_epochs(raw: bytes, where: str = "") -> list[EpochEntry]:
-    """Epochs strictly ascending, start offsets not descending. Raises CorruptFile."""
+    """Parse a leader epoch checkpoint. Raise CorruptFile unless epochs increase and offsets do not decrease."""
     entries = [
         EpochEntry(number(epoch, at, where), number(start, at, where))
         for at, (epoch, start) in parse_rows(raw, 2, where)
     ]
     for before, after in pairwise(entries):
         if after.epoch <= before.epoch or after.start_offset < before.start_offset:
-            raise CorruptFile(where, 0, f"epoch {after.epoch} at {after.start_offset} after {before}")
+            raise CorruptFile(where, 0, f"epoch {after.epoch} at offset {after.start_offset} cannot follow {before}")
     return entries
 
 

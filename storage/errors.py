@@ -1,7 +1,4 @@
-"""What appending to and reading from a log can refuse; one class per thing that the caller answers differently.
-
-The table in ENGINE.md, "Append", says which batch meets which. DiskFull is in tierd.base.errors.
-"""
+"""The errors of appends and reads. ENGINE.md, "Append", lists which batch causes which; DiskFull is in `base`."""
 
 from dataclasses import dataclass
 
@@ -10,10 +7,10 @@ from tierd.base.errors import CorruptFile, TierdError
 
 @dataclass(frozen=True, slots=True)
 class RecordError:
-    """Why one record of a refused batch is not acceptable."""
+    """Why one record of a rejected batch is invalid."""
 
     batch_index: int
-    """Number of the record within its batch, from 0."""
+    """The zero-based index of the record in its batch."""
     message: str
 
 
@@ -30,19 +27,19 @@ class UnknownFormat(CorruptFile):
 
 
 class Repairing(TierdError):
-    """What is asked for is damaged, and a thread is at it: ask again once that is done."""
+    """A background thread is repairing the requested segment. Retry when it has finished."""
 
 
 class AppendRefused(TierdError):
-    """Root of what the sender of a batch did wrong; nothing was written."""
+    """The base class of errors caused by the producer. Nothing was written."""
 
 
 class CorruptBatch(AppendRefused):
-    """The CRC does not match, or the magic is one that nobody knows; the sender may send it again."""
+    """The CRC does not match or the magic is unknown. The producer may retry."""
 
 
 class InvalidRecord(AppendRefused):
-    """The batch breaks a rule; sending it again changes nothing."""
+    """The batch violates a validation rule. Retrying does not help."""
 
     def __init__(self, message: str, record_errors: tuple[RecordError, ...] = ()) -> None:
         super().__init__(message)
@@ -51,11 +48,11 @@ class InvalidRecord(AppendRefused):
 
 
 class UnsupportedCodec(InvalidRecord):
-    """The attributes name a compression codec that no version of the format has."""
+    """The attributes specify an unknown compression codec."""
 
 
 class InvalidTimestamp(AppendRefused):
-    """A record's timestamp lies outside message.timestamp.before/after.max.ms."""
+    """A record's timestamp violates message.timestamp.before.max.ms or message.timestamp.after.max.ms."""
 
     def __init__(self, message: str, record_errors: tuple[RecordError, ...]) -> None:
         super().__init__(message)
@@ -64,15 +61,15 @@ class InvalidTimestamp(AppendRefused):
 
 
 class BatchTooLarge(AppendRefused):
-    """Above max.message.bytes."""
+    """The batch exceeds max.message.bytes."""
 
 
 class OutOfOrderSequence(AppendRefused):
-    """A gap, an overlap or a too old duplicate in a producer's sequence numbers."""
+    """The producer's sequence numbers have a gap or overlap, or repeat a batch too old to be recognized."""
 
 
 class ProducerFenced(AppendRefused):
-    """A newer epoch of the same producer id has written already."""
+    """The same producer id has already written with a newer epoch."""
 
 
 class TransactionRefused(AppendRefused):
@@ -84,15 +81,15 @@ class InTransaction(AppendRefused):
 
 
 class CoordinatorFenced(AppendRefused):
-    """A transaction's end from a coordinator whose successor has written already."""
+    """A transaction marker has an older coordinator epoch than one already in the log."""
 
 
 class ReadOnly(AppendRefused):
-    """The log is there to be read; nothing is ever appended to it."""
+    """The log does not accept appends."""
 
 
 class OffsetOutOfRange(TierdError):
-    """The offset is not in the local log, which holds [start, end)."""
+    """The offset is outside the local log's range [start, end)."""
 
     def __init__(self, offset: int, start: int, end: int) -> None:
         super().__init__(f"offset {offset} is not in the local log, which holds [{start}, {end})")
@@ -102,16 +99,16 @@ class OffsetOutOfRange(TierdError):
 
 
 class StorageFailed(TierdError):
-    """A write or flush failed and what lies on the disk is no longer known: the log takes no appends until restart."""
+    """A write or flush left the files in an unknown state. The log rejects appends until a restart."""
 
 
 class ReadFailed(TierdError):
-    """Files that another process writes cannot be read: that says nothing about tierd's own disks."""
+    """A Kafka broker's files cannot be read. This does not indicate a failure of tierd's own disks."""
 
 
 class FlushPutOff(TierdError):
-    """A file could not be opened for its fsync because descriptors are short: nothing is unknown, try it again."""
+    """A file could not be opened for fsync because of the open file limit. Retrying is safe."""
 
 
 class EpochRefused(TierdError):
-    """The leader epoch to enter is not above the epochs that the log already has."""
+    """The new leader epoch is older than the latest one in the log."""

@@ -1,7 +1,6 @@
-"""Open descriptors of log files under one limit: least recently used ones are closed, those in use never.
+"""An LRU cache of open segment files. Event loop thread only.
 
-A reader takes a descriptor with `acquire`, holds it while bytes are being sent and gives it back with `release`; the
-file may be renamed or unlinked meanwhile. Loop thread only.
+A descriptor is never closed between `acquire` and `release`, so it stays valid if the file is renamed or unlinked.
 """
 
 import os
@@ -13,7 +12,7 @@ from tierd.base.disk import Disk, DiskFile
 
 
 class FileHandle:
-    """One log file that is open now and then. Readers and the writer share one descriptor."""
+    """A `.log` file that is opened on demand. Readers and the writer share one descriptor."""
 
     __slots__ = ("_cache", "_dropped", "_fd", "_file", "_refs", "path", "writable_by")
 
@@ -21,7 +20,7 @@ class FileHandle:
         self._cache = cache
         self.path = path
         self.writable_by = writable_by
-        """Opens for writing too when set: the active segment. Reset to None when it is closed."""
+        """Set for the active segment, whose file is opened for writing through this disk."""
         self._fd = -1
         self._file: DiskFile | None = None
         self._refs = 0
@@ -36,7 +35,7 @@ class FileHandle:
         return self._refs > 0
 
     def acquire(self) -> int:
-        """The descriptor, opened when it is not; give it back with `release`. Raises OSError."""
+        """Return the descriptor, opening the file if needed. Call `release` afterwards. Raises OSError."""
         if self._fd < 0:
             self._open()
         else:
@@ -50,7 +49,7 @@ class FileHandle:
             self._close()
 
     def writer(self) -> DiskFile:
-        """The file open for writing; not held: use it at once. Only while `writable_by` is set."""
+        """Return the writable file for immediate use; it is not acquired. Requires `writable_by`."""
         file = self._file
         if file is None:
             self._open()
@@ -61,7 +60,7 @@ class FileHandle:
         return file
 
     def drop(self) -> None:
-        """Close now, or when the last reader has given it back. It opens again when used again."""
+        """Close the file now, or when the last reader releases it. A later use reopens it."""
         if self._refs:
             self._dropped = True
         else:
@@ -89,10 +88,10 @@ class FileHandle:
 
 
 class FdCache:
-    """All file handles that are open, least recently used first."""
+    """The open file handles, least recently used first."""
 
     def __init__(self, limit: int | None = None) -> None:
-        """*limit* is by default what the process's own limit allows."""
+        """*limit* defaults to a share of the process's open file limit."""
         self._limit = descriptors.for_logs() if limit is None else limit
         self._open: OrderedDict[FileHandle, None] = OrderedDict()
         self.touch = self._open.move_to_end
@@ -101,7 +100,7 @@ class FdCache:
         return len(self._open)
 
     def handle(self, path: Path, writable_by: Disk | None = None) -> FileHandle:
-        """A handle of *path*, not yet open."""
+        """Return a handle for *path* without opening it."""
         return FileHandle(self, path, writable_by)
 
     def add(self, handle: FileHandle) -> None:
@@ -111,7 +110,7 @@ class FdCache:
         self._open.pop(handle, None)
 
     def make_room(self) -> None:
-        """Close the least recently used handle that nobody holds when the limit is reached; exceed it otherwise."""
+        """At the limit, close the least recently used idle handle. If all are in use, the limit is exceeded."""
         if len(self._open) < self._limit:
             return
         for handle in self._open:
@@ -120,6 +119,6 @@ class FdCache:
                 return
 
     def close(self) -> None:
-        """Close all that nobody holds; the rest closes as it comes back."""
+        """Close the idle handles now, and the others when they are released."""
         for handle in list(self._open):
             handle.drop()

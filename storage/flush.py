@@ -1,4 +1,4 @@
-"""Making a log durable: fsync in a thread, then the recovery point moves on the loop (ARCHITECTURE.md, step 3)."""
+"""Flushing a log: a thread runs fsync, then the event loop advances the recovery point."""
 
 import errno
 import logging
@@ -23,34 +23,34 @@ log = logging.getLogger(__name__)
 
 _THREADS = 4
 _NO_DESCRIPTOR = frozenset({errno.EMFILE, errno.ENFILE})
-"""Only opening a file gives these: no fsync has been tried then."""
+"""These come only from opening a file, so no fsync was attempted."""
 
 
 @dataclass(slots=True)
 class FlushJob:
-    """Everything below offset *upto* is on the disk once `run` has returned."""
+    """The fsync calls that make all offsets below `upto` durable."""
 
     upto: int
     sealed: int
-    """Closed segments below this offset are durable with their indexes and snapshots."""
+    """After the job, closed segments below this offset are durable with their indexes and snapshots."""
     directory: Path
     _disk: Disk = field(repr=False)
     _files: tuple[Path, ...] = field(repr=False)
     names: bool
-    """Names in the directory may not be durable yet."""
+    """Whether the partition directory needs an fsync too."""
     parent: Path | None = field(repr=False)
-    """Set when the name of the partition's directory itself may not be durable yet."""
+    """The data directory, if its entry for the partition directory may not be durable yet."""
     stable: int | None = None
-    """Last stable offset once all of it is on the disk; None when the job leaves some of the log out."""
+    """The last stable offset after the job, or None if the job does not reach the log end offset."""
     also: Callable[[], None] | None = field(default=None, repr=False)
-    """To be done in the same thread; raises nothing."""
+    """Extra work for the same thread. It must not raise."""
     failed: bool = False
     put_off: bool = False
-    """Not done, for want of a descriptor; a later job has the same to do."""
+    """Whether the open file limit deferred the job. A later job covers the same files."""
 
     def run(self) -> None:
-        """Call in a thread, once. Raises StorageFailed: after a failed fsync the kernel has forgotten the bytes, so
-        trying again would prove nothing. FlushPutOff when a file could not be opened, for want of a descriptor."""
+        """Run the job once, in a worker thread. Raise FlushDeferred at the open file limit. Raise StorageFailed if
+        fsync fails: the kernel has then dropped the dirty pages, so a retry would prove nothing."""
         if self.also is not None:
             self.also()
         try:
@@ -63,7 +63,7 @@ class FlushJob:
         except (OSError, DiskFull) as error:
             if isinstance(error, OSError) and error.errno in _NO_DESCRIPTOR:
                 self.put_off = True
-                raise FlushPutOff(f"{self.directory}: flush is put off: {error}") from error
+                raise FlushPutOff(f"flush of {self.directory} is deferred: {error}") from error
             self.failed = True
             raise StorageFailed(f"{self.directory}: flush failed: {error}; restart to recover from the disk") from error
 
@@ -71,42 +71,42 @@ class FlushJob:
         try:
             fsync(path)
         except FileNotFoundError:
-            return  # the segment has no such file, or it or the partition was removed meanwhile
+            return  # the file is optional, or its segment or partition was deleted meanwhile
 
 
 class Durability:
-    """How far one log is on the disk. Loop thread only."""
+    """Tracks how much of one log is durable. Event loop thread only."""
 
-    __slots__ = ("_named", "_parent", "_remembered", "flushed_ms", "point", "sealed")
+    __slots__ = ("_is_name_durable", "_parent", "_snapshot_base", "flushed_ms", "point", "sealed")
 
     def __init__(self, point: int, sealed: int, now_ms: int, parent: Path | None) -> None:
         self.point = point
-        """The recovery point: all below it is on the disk."""
+        """The recovery point: all batches below it are durable."""
         self.sealed = sealed
-        """Closed segments below it are on the disk with all their files."""
+        """Closed segments below this offset are durable with their indexes and snapshots."""
         self._parent = parent
-        self._remembered = 0
-        """Base of a segment whose snapshot is on the disk, though it may be above `sealed`."""
-        self._named = False
-        """Whether the active segment's name is durable."""
+        self._snapshot_base = 0
+        """The base offset of a segment whose snapshot is durable, although it may be above `sealed`."""
+        self._is_name_durable = False
+        """Whether the directory entry of the active segment is durable."""
         self.flushed_ms = now_ms
         """Monotonic time of the last flush."""
 
     def job(
         self, segments: Segments, disk: Disk, *, active_to: int | None = None, closing: bool = False
     ) -> FlushJob | None:
-        """What to flush: closed segments that are not; with *active_to*, the log end, the active batches; and when
-        *closing* all files of the active segment. None when there is nothing."""
+        """Return a job for the unflushed closed segments, or None if there is nothing to flush. *active_to*, the log
+        end offset, adds the active `.log`; *closing* adds its other files too."""
         files: list[Path] = []
         first = segments.first
-        if first.base > self.sealed:  # closed segments went before they were flushed: this remembers their producers
+        if first.base > self.sealed:  # unflushed segments were removed; this snapshot has their producer state
             files.append(first.directory / snapshot_file(first.base))
         for i in range(segments.find(self.sealed), len(segments) - 1):
             next_base = segments[i + 1].base
             if next_base > self.sealed:
                 files += _files(segments[i], next_base)
         active = segments.active
-        names = bool(files) or closing or not self._named
+        names = bool(files) or closing or not self._is_name_durable
         upto = max(self.point, active.base)
         if active_to is not None and active_to > upto:
             files += _files(active, active_to) if closing else [active.path(Suffix.LOG)]
@@ -120,43 +120,43 @@ class Durability:
     def memory_below(self, segments: Segments, disk: Disk, offset: int) -> Callable[[], None] | None:
         """See `Log.memory_below`."""
         base = segments[segments.find(offset)].base
-        if base <= max(self.sealed, self._remembered, segments.first.base):
+        if base <= max(self.sealed, self._snapshot_base, segments.first.base):
             return None
         path = segments.first.directory / snapshot_file(base)
 
-        def remember() -> None:
+        def flush_snapshot() -> None:
             try:
                 disk.fsync_file(path)
             except FileNotFoundError:
-                return  # the log has moved, and all of it was durable then, or nobody remembers anything
+                return  # the log has moved, which made it durable, or there is no snapshot
             disk.fsync_dir(path.parent)
-            self._remembered = base
+            self._snapshot_base = base
 
-        return remember
+        return flush_snapshot
 
     def restart(self, offset: int) -> None:
-        """The log is one empty segment at *offset*, whose files are durable."""
+        """Record that the log was reset to one durable, empty segment at *offset*."""
         self.point = self.sealed = offset
-        self._named = True
+        self._is_name_durable = True
 
     def rehome(self, log_end: int, active_base: int) -> None:
-        """The log lies in another directory now, and all of it is durable there."""
+        """Record that the log has moved to a directory where all of it is durable."""
         self.point, self.sealed = log_end, active_base
-        self._named, self._parent = True, None
+        self._is_name_durable, self._parent = True, None
 
     def done(self, job: FlushJob, now_ms: int) -> None:
-        """*job* has run and not failed."""
+        """Record that *job* has succeeded."""
         self.point = max(self.point, job.upto)
         if job.sealed >= self.sealed:
             self.sealed = job.sealed
-            self._named = self._named or job.names
+            self._is_name_durable = self._is_name_durable or job.names
         self.flushed_ms = now_ms
         if job.parent is not None:
             self._parent = None
 
 
 def flush_due(settings: TopicSettings, behind: int, quiet_ms: int) -> bool:
-    """Whether the settings ask for a flush of *behind* records, *quiet_ms* after the last one."""
+    """Return whether *behind* unflushed records need a flush, *quiet_ms* after the previous one."""
     if not behind:
         return False
     messages, ms = settings.flush_messages, settings.flush_ms
@@ -175,24 +175,24 @@ def _files(segment: Segment, end: int) -> list[Path]:
 
 
 def flush_all(logs: Iterable["Log"]) -> bool:
-    """Close active segments and make all of each log durable; whether every log is on the disk now."""
-    whole = True
+    """Flush all *logs* for a clean shutdown, and return whether all of them are durable."""
+    all_durable = True
     jobs: list[tuple[Log, FlushJob]] = []
-    for found in logs:
+    for partition_log in logs:
         try:
-            job = found.prepare_close()
+            job = partition_log.prepare_close()
         except (TierdError, OSError) as error:
-            log.error("log could not be closed cleanly: %s", error, extra={"partition": str(found.name)})
-            whole = False
+            log.error("cannot close the log cleanly: %s", error, extra={"partition": str(partition_log.name)})
+            all_durable = False
             continue
-        whole = whole and found.failed is None
+        all_durable = all_durable and partition_log.failed is None
         if job is not None:
-            jobs.append((found, job))
+            jobs.append((partition_log, job))
     with ThreadPoolExecutor(_THREADS, thread_name_prefix="flush") as threads:
-        whole = all(list(threads.map(_run, [job for _, job in jobs]))) and whole
-    for found, job in jobs:
-        found.flushed(job)
-    return whole
+        all_durable = all(list(threads.map(_run, [job for _, job in jobs]))) and all_durable
+    for partition_log, job in jobs:
+        partition_log.flushed(job)
+    return all_durable
 
 
 def _run(job: FlushJob) -> bool:

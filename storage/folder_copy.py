@@ -1,8 +1,8 @@
-"""A copy of a partition's directory in another data directory, which follows the original until it takes its place.
+"""Incremental copy of a partition directory, for moving it to another data directory.
 
-Each `round` brings what has changed since the last one, durable when it returns, and runs in a thread; the last one
-runs on the loop, when nothing can change any more. A `.log` only grows, so of it only what is new is copied; every
-other file is small and comes whole. A file that was replaced by another (compaction) is known by its inode.
+Each `round` durably copies what has changed. Rounds run in a thread, except the last, which runs on the event loop so
+that nothing can change. Only the new bytes of a `.log` are copied; other files are small and are copied in full. A file
+that compaction has replaced is recognized by its inode.
 """
 
 import errno
@@ -25,25 +25,25 @@ from tierd.storage.names import (
     parse_segment_file,
 )
 
-_PIECE_BYTES = 1024 * 1024
-_SETTLED_NS = 1_000_000_000
-"""A file that was written less than this before it was copied may have changed again within one tick of mtime."""
+_CHUNK_BYTES = 1024 * 1024
+_MTIME_GRANULARITY_NS = 1_000_000_000
+"""A file modified this recently may change again without getting a new mtime."""
 
 
 class CopyStopped(TierdError):
-    """The copy was given up because *stopping* said so."""
+    """The *stopping* callback cancelled the copy."""
 
 
 @dataclass(slots=True)
-class _Log:
-    """How much of a `.log` has been copied."""
+class _CopiedLog:
+    """The progress of copying one `.log`."""
 
     inode: int
     size_bytes: int
 
 
 class FolderCopy:
-    """*source* and *target* are partition directories; *disk* writes the target, *health* is of the source's disk."""
+    """Copies the partition directory *source* to *target* through *disk*. Read errors are reported to *health*."""
 
     def __init__(self, source: Path, target: Path, disk: Disk, health: DirectoryHealth, reserve_bytes: int) -> None:
         self.source = source
@@ -51,98 +51,98 @@ class FolderCopy:
         self._disk = disk
         self._health = health
         self._reserve_bytes = reserve_bytes
-        self._logs: dict[str, _Log] = {}
+        self._logs: dict[str, _CopiedLog] = {}
         self._others: dict[str, tuple[int, int, int]] = {}
 
     @property
     def size_bytes(self) -> int:
-        """Bytes of batches copied so far."""
+        """The number of `.log` bytes copied so far."""
         return sum(log.size_bytes for log in list(self._logs.values()))
 
     def begin(self) -> None:
-        """Make the empty folder. Raises DiskFull, OSError."""
+        """Create the target directory. Raises DiskFull, OSError."""
         make_folder(self._disk, self.target)
 
     def round(self, active: str, active_bytes: int, stopping: Callable[[], bool] = lambda: False) -> int:
-        """Make the copy like the original is now; give the bytes of batches that came.
+        """Bring the copy up to date, and return the number of `.log` bytes copied.
 
-        *active* names the `.log` being appended to, which counts up to *active_bytes*. Files that vanish meanwhile are
-        left to the next round. Raises CopyStopped, DiskFull (before the reserve is touched), OSError.
+        The `.log` named *active* is copied up to *active_bytes*. Files that disappear meanwhile are handled by the next
+        round. Raises CopyStopped, OSError, and DiskFull before the copy would use the disk reserve.
         """
         try:
             with os.scandir(self.source) as entries:
-                found = {entry.name: entry for entry in entries if _belongs(entry.name)}
+                files = {entry.name: entry for entry in entries if _is_partition_file(entry.name)}
         except OSError as error:
             self._health.note(error)
             raise
-        for name in [name for name in (*self._logs, *self._others) if name not in found]:
+        for name in [name for name in (*self._logs, *self._others) if name not in files]:
             self._disk.unlink(self.target / name)
             self._logs.pop(name, None)
             self._others.pop(name, None)
-        brought = 0
-        for name in sorted(found):
+        copied_bytes = 0
+        for name in sorted(files):
             if stopping():
-                raise CopyStopped(f"copy of {self.source} given up")
+                raise CopyStopped(f"the copy of {self.source} was cancelled")
             is_log = name.endswith(Suffix.LOG)
             if is_log and name > active:
-                continue  # begun during this round: only the log itself knows how much of it counts
+                continue  # rolled during this round, so its valid size is unknown
             try:
-                stat = found[name].stat()
+                stat = files[name].stat()
                 if is_log:
                     size = active_bytes if name == active else stat.st_size
-                    brought += self._bring_log(name, stat, size, stopping)
+                    copied_bytes += self._copy_log(name, stat, size, stopping)
                 else:
-                    self._bring_other(name, stat)
+                    self._copy_small_file(name, stat)
             except FileNotFoundError:
                 continue
         self._disk.fsync_dir(self.target)
-        return brought
+        return copied_bytes
 
-    def _bring_log(self, name: str, stat: os.stat_result, size: int, stopping: Callable[[], bool]) -> int:
+    def _copy_log(self, name: str, stat: os.stat_result, size: int, stopping: Callable[[], bool]) -> int:
         inode, known = stat.st_ino, self._logs.get(name)
         if known is not None and known.inode == inode and known.size_bytes == size:
             return 0
-        with self._opened(name) as fd:
+        with self._open_source(name) as fd:
             if os.fstat(fd).st_ino != inode:
-                return 0  # replaced just now: the next round brings it
+                return 0  # just replaced; the next round copies it
             if known is None or known.inode != inode or known.size_bytes > size:
-                known = self._logs[name] = _Log(inode, 0)
+                known = self._logs[name] = _CopiedLog(inode, 0)
                 self._disk.write_new(self.target / name, b"")
-            begun = known.size_bytes
+            start = known.size_bytes
             file = self._disk.open(self.target / name)
             try:
                 while known.size_bytes < size:
                     if stopping():
-                        raise CopyStopped(f"copy of {self.source} given up")
-                    piece = self._read(fd, known.size_bytes, min(_PIECE_BYTES, size - known.size_bytes))
-                    if not piece and size == stat.st_size:
-                        return known.size_bytes - begun  # cut by a repair meanwhile: the next round takes it as it is
-                    if not piece:
-                        raise CorruptFile(str(self.source / name), known.size_bytes, f"the log says {size} bytes")
-                    self._write(file, piece, known.size_bytes)
-                    known.size_bytes += len(piece)
+                        raise CopyStopped(f"the copy of {self.source} was cancelled")
+                    chunk = self._read(fd, known.size_bytes, min(_CHUNK_BYTES, size - known.size_bytes))
+                    if not chunk and size == stat.st_size:
+                        return known.size_bytes - start  # truncated by a repair; the next round copies it again
+                    if not chunk:
+                        raise CorruptFile(str(self.source / name), known.size_bytes, f"expected a file of {size} bytes")
+                    self._write(file, chunk, known.size_bytes)
+                    known.size_bytes += len(chunk)
                 file.fsync()
             finally:
                 file.close()
         self._disk.set_mtime(self.target / name, stat.st_mtime_ns // 1_000_000)
-        return size - begun
+        return size - start
 
-    def _bring_other(self, name: str, stat: os.stat_result) -> None:
+    def _copy_small_file(self, name: str, stat: os.stat_result) -> None:
         stamp = (stat.st_ino, stat.st_size, stat.st_mtime_ns)
         if self._others.get(name) == stamp:
             return
-        settled = stat.st_mtime_ns + _SETTLED_NS < time.time_ns()
-        self._others[name] = stamp if settled else (stat.st_ino, -1, 0)
-        with self._opened(name) as fd:
+        is_mtime_reliable = stat.st_mtime_ns + _MTIME_GRANULARITY_NS < time.time_ns()
+        self._others[name] = stamp if is_mtime_reliable else (stat.st_ino, -1, 0)
+        with self._open_source(name) as fd:
             self._disk.write_new(self.target / name, b"")
             file = self._disk.open(self.target / name)
             try:
                 for position, size in _extents(fd, stat.st_size):
-                    piece = self._read(fd, position, size)
-                    if len(piece) != size:
-                        self._others[name] = (stat.st_ino, -1, 0)  # cut short meanwhile: the next round brings it anew
+                    chunk = self._read(fd, position, size)
+                    if len(chunk) != size:
+                        self._others[name] = (stat.st_ino, -1, 0)  # truncated meanwhile; the next round copies it again
                         break
-                    self._write(file, piece, position)
+                    self._write(file, chunk, position)
                 file.truncate(stat.st_size)
                 file.fsync()
             finally:
@@ -150,7 +150,7 @@ class FolderCopy:
         self._disk.set_mtime(self.target / name, stat.st_mtime_ns // 1_000_000)
 
     @contextmanager
-    def _opened(self, name: str) -> Iterator[int]:
+    def _open_source(self, name: str) -> Iterator[int]:
         try:
             fd = os.open(self.source / name, os.O_RDONLY | os.O_CLOEXEC)
         except OSError as error:
@@ -171,11 +171,11 @@ class FolderCopy:
     def _write(self, file: DiskFile, piece: bytes, position: int) -> None:
         free = self._disk.free_bytes(self.target)
         if free - len(piece) < self._reserve_bytes:
-            raise DiskFull(f"{self.target}: {free} bytes are free; the copy would cut into the reserve")
+            raise DiskFull(f"cannot copy to {self.target}: only {free} bytes are free (see tierd.disk.reserve.bytes)")
         file.pwrite(piece, position)
 
 
-def _belongs(name: str) -> bool:
+def _is_partition_file(name: str) -> bool:
     if name in (LEADER_EPOCH_CHECKPOINT, PARTITION_METADATA):
         return True
     file = parse_segment_file(name)
@@ -183,8 +183,8 @@ def _belongs(name: str) -> bool:
 
 
 def _extents(fd: int, size_bytes: int) -> list[tuple[int, int]]:
-    """(position, size) of what is data: index files have their room ahead of them as a hole."""
-    found = []
+    """Return the (position, size) chunks that hold data. Preallocated index files are sparse."""
+    chunks = []
     position = 0
     while position < size_bytes:
         try:
@@ -195,8 +195,8 @@ def _extents(fd: int, size_bytes: int) -> list[tuple[int, int]]:
             raise
         stop = min(os.lseek(fd, start, os.SEEK_HOLE), size_bytes)
         while start < stop:
-            piece = min(_PIECE_BYTES, stop - start)
-            found.append((start, piece))
-            start += piece
+            size = min(_CHUNK_BYTES, stop - start)
+            chunks.append((start, size))
+            start += size
         position = stop
-    return found
+    return chunks

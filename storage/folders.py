@@ -1,4 +1,4 @@
-"""Folders whose names last."""
+"""Durable creation of directories."""
 
 from pathlib import Path
 
@@ -6,7 +6,7 @@ from tierd.base.disk import Disk
 
 
 def make_folder(disk: Disk, path: Path) -> None:
-    """Make *path* and missing parents, durable when it returns. Raises DiskFull, OSError."""
+    """Durably create *path* and its missing parents. Raises DiskFull, OSError."""
     missing = [folder for folder in (path, *path.parents) if not folder.exists()]
     disk.mkdir(path)
     for folder in reversed(missing):

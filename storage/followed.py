@@ -1,8 +1,7 @@
-"""The log of a partition that another process writes (a Kafka broker), read from its files and never written to.
+"""A read-only log over the files of a replica that a Kafka broker writes (watch mode). Event loop thread only.
 
-What may be read of them is told from outside (`follow`), as is what the bucket has (`archived`). Files go as their
-owner likes: what has gone while it was wanted is in the bucket then. Nothing is open, and no file is known, until
-somebody reads; of the logs that were read last so many stay open (`FollowedLogs`). Loop thread only.
+The caller supplies the readable range of the replica (`follow`) and of the bucket (`archived`). Kafka may delete a file
+at any time; its records are then read from the bucket. Files are listed and opened on the first read.
 """
 
 from collections import OrderedDict
@@ -30,23 +29,23 @@ from tierd.storage.segment import Segment
 from tierd.storage.timelookup import Search
 from tierd.storage.view import EMPTY_SLICE, AbortedTxn, FollowedPartition, LogSlice, TimestampOffset
 
-READ_ONLY = "Kafka writes this partition, and here it is only read: produce to Kafka itself"
+READ_ONLY = "this partition is read-only in watch mode; produce to the Kafka cluster instead"
 _NO_END = 2**63 - 1
-_LOOKS = 3
-"""Files may go, or be replaced, while they are looked at: so many times they are looked for."""
+_MAX_ATTEMPTS = 3
+"""How often to list the files again if Kafka deletes or replaces them during a read."""
 
 Result = TypeVar("Result")
 
 
 @dataclass(slots=True)
 class FollowedLogs:
-    """What the followed logs of one broker share; *home* is the data directory of *context*, where nothing of them is
-    ever made."""
+    """State shared by all followed logs, of which only the *most_open* most recently read keep their files open. *home*
+    is the data directory of *context*; nothing is written there for these logs."""
 
     context: LogContext
     home: Path
     on_tail: Callable[["FollowedLog"], None]
-    """Told of every read at the end of what may be read."""
+    """Called for every read at the end of the readable range."""
     most_open: int = 1000
     _open: "OrderedDict[FollowedLog, None]" = field(default_factory=OrderedDict)
 
@@ -54,7 +53,7 @@ class FollowedLogs:
         self.context = context_for_others(self.context)
 
     def used(self, log: "FollowedLog") -> None:
-        """*log* knows its files: another one forgets them where those are too many."""
+        """Mark *log* as recently read, and close the least recently read log if too many are open."""
         self._open[log] = None
         self._open.move_to_end(log)
         if len(self._open) > self.most_open:
@@ -66,19 +65,19 @@ class FollowedLogs:
 
 @dataclass(frozen=True, slots=True)
 class InBucket:
-    """What the bucket has of a partition: nothing, at first."""
+    """The offset range and leader epochs that the bucket has for a partition."""
 
     log_start: int = 0
-    """0 until the bucket says otherwise: a reader must not take the replica's start for that of the log."""
+    """0 until the bucket reports it, so that a consumer does not mistake the replica's start for the log's."""
     end: int = 0
     last_stable: int = 0
-    """Before the end where a transaction begins of which the bucket does not know yet how it has ended."""
+    """Below `end` if a transaction's outcome has not been uploaded yet."""
     epochs: tuple[EpochEntry, ...] = ()
     awaited: tuple[Awaited, ...] = ()
 
 
 class FollowedLog(Log):
-    """See the module."""
+    """Combines the replica's files and the bucket's offset range into one readable log."""
 
     def __init__(self, logs: FollowedLogs, name: TopicPartition, topic_id: Uuid, settings: TopicSettings) -> None:
         context, directory = logs.context, logs.home / partition_directory(name)
@@ -89,71 +88,72 @@ class FollowedLog(Log):
         self._files: FollowedPartition | None = None
         self._bucket = InBucket()
         self._end: GrowingEnd | None = None
-        """None: nobody reads, and no file is known."""
-        self._seen: tuple[int, int] = (0, 0)
-        """The ends up to which `_end` has looked."""
-        self._looks = 0
-        """How often the files were looked for."""
-        self._gone_to = 0
-        """Files below it have gone since they were told of."""
+        """None while the files are closed."""
+        self._read_to: tuple[int, int] = (0, 0)
+        """The high watermark and last stable offset up to which the tail has been read."""
+        self._listing_count = 0
+        self._deleted_below = 0
+        """Kafka has deleted the segments below this offset since the last `follow`."""
         self._epochs_known = True
 
-    # -- what it is told --
+    # -- updates from the tierer --
 
     def follow(self, files: FollowedPartition | None) -> None:
-        """What lies on this disk now and may be read; None: nothing does any more."""
+        """Set the readable range of the local replica; None means that there is no replica any more."""
         before, self._files = self._files, files
-        if before is not None and (files is None or _must_look_anew(before, files)):
+        if before is not None and (files is None or _must_relist(before, files)):
             self.rest()
-            self._gone_to = 0
-        self._settle_bounds()
+            self._deleted_below = 0
+        self._update_offsets()
 
     def archived(self, bucket: InBucket) -> None:
-        """What the bucket has now."""
+        """Set the offset range that the bucket has."""
         self._bucket = bucket
-        self._settle_bounds()
+        self._update_offsets()
 
-    def _settle_bounds(self) -> None:
+    def _update_offsets(self) -> None:
         files, bucket = self._files, self._bucket
-        # Both are asked one after the other. A last stable offset cut down to an older end would show records whose
-        # transaction has been aborted beyond it.
+        # The two offsets come from separate requests. Lowering the last stable offset to an older high watermark would
+        # expose records whose transaction was aborted beyond it.
         high_watermark = 0 if files is None else max(files.high_watermark, files.last_stable)
         if files is None or high_watermark < bucket.end:
-            # Without a replica, or beside one that is behind: the end stays where a reader may have come to.
+            # The replica is missing or lags. Keep the log end offset, which a consumer may have reached.
             self.log_end = self.local_start = max(bucket.end, self.log_end if files is None else 0)
             self.last_stable = bucket.last_stable
         else:
             self.log_end = high_watermark
             self.last_stable = max(files.last_stable, bucket.last_stable)
-            self.local_start = min(max(files.start, self._gone_to), self.log_end)
+            self.local_start = min(max(files.start, self._deleted_below), self.log_end)
         self.high_watermark, self._stable = self.log_end, self.last_stable
         self.log_start = bucket.log_start
         self.local_start = max(self.local_start, self.log_start)
         latest = max((entry.epoch for entry in bucket.epochs[-1:]), default=-1)
-        # Never back: a client would take what it has read in a later epoch for cut off (KIP-320).
+        # Never lower the epoch: a client would conclude that records it has read were truncated (KIP-320).
         self.leader_epoch = max(self.leader_epoch, latest, -1 if files is None else files.leader_epoch)
         self._epochs_known = False
 
-    def _show(self) -> None:
-        """What readers see is told (`_settle_bounds`)."""
+    def _update_visible_offsets(self) -> None:
+        """Do nothing: `_update_offsets` sets the visible offsets."""
 
     def remote_end(self, offset: int, *, committed: bool) -> int:
-        """Not into offsets that another broker's tierd still has to copy, and that are not here either."""
+        """Also stop before offsets that are not local and that another broker's tierd has yet to upload."""
         bucket = self._bucket
-        ahead = [one for one in bucket.awaited if one.stop > offset] + [
+        ahead = [awaited for awaited in bucket.awaited if awaited.stop > offset] + [
             Awaited(bucket.end, self.local_start, bucket.last_stable)
         ]
-        stops = [one.stable_to if committed else one.start for one in ahead if one.start < self.local_start]
+        stops = [
+            awaited.stable_to if committed else awaited.start for awaited in ahead if awaited.start < self.local_start
+        ]
         return min([super().remote_end(offset, committed=committed), *stops])
 
     @property
     def may_lag(self) -> bool:
         return True
 
-    # -- its files --
+    # -- files --
 
     def rest(self) -> None:
-        """Forget the files; slices that are out keep theirs."""
+        """Close the files until the next read. Outstanding slices keep their descriptors."""
         self._logs.rests(self)
         if self._end is not None:
             self._end = None
@@ -166,38 +166,37 @@ class FollowedLog(Log):
         super().close()
 
     def _open(self, files: FollowedPartition) -> GrowingEnd:
-        """The files as they are known, up to the ends that are told now. Raises CorruptFile, OSError."""
-        end = self._end or self._look(files)
+        """Open the files if needed, and read the tail up to the high watermark. Raises CorruptFile, OSError."""
+        end = self._end or self._list_segments(files)
         ends = self.high_watermark, self.last_stable
-        if self._seen != ends:
+        if self._read_to != ends:
             end.advance(self.high_watermark)
-            while end.offset < self.high_watermark and (following := self._following(end)) is not None:
+            while end.offset < self.high_watermark and (following := self._next_tail(end)) is not None:
                 end = self._end = following
                 end.advance(self.high_watermark)
             if end.offset == self.high_watermark:
-                self._seen = ends
+                self._read_to = ends
         self._logs.used(self)
         return end
 
-    def _look(self, files: FollowedPartition) -> GrowingEnd:
-        """Find out which files there are."""
+    def _list_segments(self, files: FollowedPartition) -> GrowingEnd:
         context = self._context
         found = segments_in(files.directories, self.topic_id, files.start, context, files.directory_identity)
         if not found:
-            raise FileNotFoundError(f"{files.directories[0]}: no segment from offset {files.start} on is there")
+            raise FileNotFoundError(f"{files.directories[0]} has no segment at or after offset {files.start}")
         self._segments.restart(found[0])
         for segment in found[1:]:
             self._segments.append(segment)
         if found[0].base > self.local_start:
-            self._gone_to = found[0].base
-            self._settle_bounds()
-        self._looks += 1
-        self._seen = (0, 0)
+            self._deleted_below = found[0].base
+            self._update_offsets()
+        self._listing_count += 1
+        self._read_to = (0, 0)
         self._end = end = GrowingEnd(found[-1])
         return end
 
-    def _following(self, end: GrowingEnd) -> GrowingEnd | None:
-        """The segment that has begun where the one at the end stops; that one is closed then."""
+    def _next_tail(self, end: GrowingEnd) -> GrowingEnd | None:
+        """If Kafka has rolled a new segment at the tail's end offset, close the old one and return the new tail."""
         old = end.segment
         if end.offset == old.base or not (old.directory / segment_file(end.offset, Suffix.LOG)).exists():
             return None
@@ -208,8 +207,8 @@ class FollowedLog(Log):
         self._segments.append(segment)
         return GrowingEnd(segment)
 
-    def _settle(self, at: int) -> bool:
-        """Closed segments are as their owner has left them."""
+    def _validate_segment(self, at: int) -> bool:
+        """Measure a closed segment before its first use. Kafka's files are never repaired."""
         segment = self._segments[at]
         measure_closed(segment)
         self._check_time_index(segment)
@@ -233,11 +232,9 @@ class FollowedLog(Log):
         segment.largest = indexes.times.last
 
     def _with_files(self, offset: int | None, work: Callable[[GrowingEnd], Result], otherwise: Result) -> Result:
-        """What *work* gives with the files at hand; *otherwise* where there are none, or none has *offset* any more.
-
-        Raises Repairing, CorruptFile, ReadFailed.
-        """
-        for look in range(_LOOKS):
+        """Return the result of *work* on the open files, or *otherwise* if there are none or *offset* is no longer
+        local. Raises RepairInProgress, CorruptFile, ReadFailed."""
+        for attempt in range(_MAX_ATTEMPTS):
             if self._files is None or self.local_start == self.log_end:
                 return otherwise
             try:
@@ -245,19 +242,19 @@ class FollowedLog(Log):
                 return otherwise if offset is not None and offset < self.local_start else work(end)
             except FileNotFoundError:
                 self.rest()
-            except CorruptFile:  # perhaps it was replaced meanwhile
+            except CorruptFile:  # Kafka may have replaced the file during the read
                 self.rest()
-                if look == _LOOKS - 1:
+                if attempt == _MAX_ATTEMPTS - 1:
                     raise
             except OSError as error:
                 self.rest()
-                raise ReadFailed(f"{self.name}: Kafka's files cannot be read: {error}") from error
+                raise ReadFailed(f"cannot read Kafka's files of {self.name}: {error}") from error
         return otherwise
 
     # -- reading --
 
     def read(self, offset: int, max_bytes: int, *, committed: bool) -> LogSlice:
-        """See `Log.read`. Empty, too, where the files are gone: the bucket has it."""
+        """See `Log.read`. The slice is also empty if Kafka has deleted the files; the bucket has the records then."""
         if not self.local_start <= offset <= self.log_end:
             raise OffsetOutOfRange(offset, self.local_start, self.log_end)
         stop = self.last_stable if committed else self.high_watermark
@@ -267,79 +264,83 @@ class FollowedLog(Log):
 
         def read(end: GrowingEnd) -> LogSlice:
             if committed and end.offset < self.high_watermark:
-                return EMPTY_SLICE  # the replica has fallen behind: it may lack the aborts of what it has
+                return EMPTY_SLICE  # the replica lags, so it may lack the abort markers for its records
             return self._reader.read(offset, max_bytes, min(stop, end.offset), end.offset, committed=committed)
 
         return self._with_files(offset, read, EMPTY_SLICE)
 
     def aborted(self, start: int, stop: int) -> tuple[AbortedTxn, ...]:
-        """Of records out of the bucket. Raises ReadFailed where they need markers that the replica does not have."""
+        """See `Log.aborted`. Raise ReadFailed if remote records depend on markers that the replica lacks."""
 
         def aborted(end: GrowingEnd) -> tuple[AbortedTxn, ...] | None:
             return self._reader.aborted(start, stop) if end.offset >= self.high_watermark else None
 
         found = self._with_files(None, aborted, None)
         if found is None and stop > self._bucket.last_stable:
-            raise ReadFailed(f"{self.name}: how the transactions below {stop} have ended is not known here yet")
+            raise ReadFailed(f"{self.name}: the outcome of transactions below offset {stop} is not known yet; retry")
         return found or ()
 
     def by_time(self, timestamp_ms: int, *, committed: bool = False) -> Search[TimestampOffset | None]:
-        return self._searched(lambda: super(FollowedLog, self).by_time(timestamp_ms, committed=committed))
+        return self._search_with_retry(lambda: super(FollowedLog, self).by_time(timestamp_ms, committed=committed))
 
     def largest_timestamp(self, *, committed: bool = False) -> Search[TimestampOffset | None]:
-        return self._searched(lambda: super(FollowedLog, self).largest_timestamp(committed=committed))
+        return self._search_with_retry(lambda: super(FollowedLog, self).largest_timestamp(committed=committed))
 
-    def _searched(self, search: Callable[[], Search[TimestampOffset | None]]) -> Search[TimestampOffset | None]:
-        """What *search* comes to, unless the files have changed under it: then it begins again."""
-        self._know_epochs()
-        for _ in range(_LOOKS):
+    def _search_with_retry(
+        self, search: Callable[[], Search[TimestampOffset | None]]
+    ) -> Search[TimestampOffset | None]:
+        """Run *search*, and restart it if the files change meanwhile."""
+        self._load_epochs()
+        for _ in range(_MAX_ATTEMPTS):
             if not self._with_files(None, lambda _: True, False):
                 return None
-            looks = self._looks
+            listings = self._listing_count
             try:
                 found = yield from search()
             except FileNotFoundError:
                 self.rest()
                 continue
             except OSError as error:
-                raise ReadFailed(f"{self.name}: Kafka's files cannot be read: {error}") from error
-            if self._end is not None and looks == self._looks:
+                raise ReadFailed(f"cannot read Kafka's files of {self.name}: {error}") from error
+            if self._end is not None and listings == self._listing_count:
                 return found
-        raise ReadFailed(f"{self.name}: Kafka's files go faster than they can be searched: ask again")
+        raise ReadFailed(f"{self.name}: Kafka deleted segments during each attempt to search them; retry")
 
     # -- leader epochs --
 
     @property
     def epochs(self) -> tuple[EpochEntry, ...]:
-        self._know_epochs()
+        self._load_epochs()
         return super().epochs
 
     def epoch_at(self, offset: int) -> int | None:
-        self._know_epochs()
+        self._load_epochs()
         return super().epoch_at(offset)
 
     def epoch_end(self, epoch: int) -> tuple[int, int] | None:
-        """Without a replica the last known epoch may go on elsewhere: no reader is told that it has read too far."""
-        self._know_epochs()
+        """Without a replica, report the latest epoch as unbounded: it may continue on another broker."""
+        self._load_epochs()
         if self._files is None and all(known.epoch <= epoch for known in self.epochs):
             return epoch, _NO_END
         return super().epoch_end(epoch)
 
-    def _know_epochs(self) -> None:
-        """Those of the replica, before them those that only the bucket still tells of."""
+    def _load_epochs(self) -> None:
+        """Load the replica's leader epochs, preceded by the older ones that only the bucket has."""
         if self._epochs_known:
             return
         context, files = self._context, self._files
         directories: Iterable[Path] = () if files is None or self.local_start == self.log_end else files.directories
-        known = (Lineage.load(directory, context.disk) for directory in directories)
-        lineage = next((one for one in known if one is not None), None) or Lineage(self.directory, context.disk, [])
+        caches = (Lineage.load(directory, context.disk) for directory in directories)
+        lineage = next((cache for cache in caches if cache is not None), None) or Lineage(
+            self.directory, context.disk, []
+        )
         lineage.precede(self._bucket.epochs)
-        self._lineage = lineage
+        self._epoch_cache = lineage
         self._epochs_known = True
 
 
-def _must_look_anew(before: FollowedPartition, now: FollowedPartition) -> bool:
-    """Whether the files may be others than those that are known: another history, or others in their place."""
+def _must_relist(before: FollowedPartition, now: FollowedPartition) -> bool:
+    """Return whether the replica may have been truncated, moved or replaced since its files were listed."""
     return (
         now.leader_epoch != before.leader_epoch
         or now.high_watermark < before.high_watermark

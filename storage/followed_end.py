@@ -1,8 +1,7 @@
-"""The last segment of a log while another process appends to it, as far as it has been looked at. Loop thread only.
+"""Incremental reading of the active segment of a Kafka broker. Event loop thread only.
 
-Its files are longer than what may be read, its indexes have room behind their entries, and the newest entry may be half
-written. So only whole batches below a given end are taken in: from what is known on, or from the last one that the
-other's index leads to.
+The log may extend beyond the high watermark, the indexes are preallocated, and their newest entry may be half written.
+Therefore only complete batches below a given offset are accepted.
 """
 
 import os
@@ -28,13 +27,13 @@ _HEAD = struct.Struct(">qi4xb6xi8xq")  # base offset, length, magic, last offset
 assert _HEAD.size <= HEADER_BYTES
 _WINDOW_BYTES = 4096
 _INTERVAL_BYTES = 64 * 1024
-"""Between entries kept in memory: coarser than in Kafka's files, for there may be thousands of such segments."""
-_FAR_BYTES = 8 * _INTERVAL_BYTES
-"""Further than this is not walked: the other's index leads there."""
+"""The interval of the in-memory index. It is coarser than Kafka's, because there may be thousands of partitions."""
+_MAX_SCAN_BYTES = 8 * _INTERVAL_BYTES
+"""If more than this is unread, Kafka's index is used to skip ahead."""
 
 
 class GrowingEnd:
-    """`offset` is the one after the last batch taken in; the segment's `size_bytes` is where that ends."""
+    """`offset` and the segment's `size_bytes` both point just after the last accepted batch."""
 
     def __init__(self, segment: Segment) -> None:
         segment.builder, segment.aborted, segment.checked = IndexBuilder(segment.base), AbortedEntries(), True
@@ -42,15 +41,14 @@ class GrowingEnd:
         self.offset = segment.base
 
     def advance(self, stop: int) -> None:
-        """Take in the whole batches below *stop*, as far as they are there. Raises CorruptFile, OSError: then begin
-        anew, with another one."""
+        """Accept the complete batches below *stop*. After CorruptFile or OSError, discard this object."""
         segment, builder = self.segment, self.segment.builder
         assert builder is not None
         fd = segment.handle.acquire()
         try:
             file_bytes = os.fstat(fd).st_size
-            if file_bytes - segment.size_bytes > _FAR_BYTES:
-                self._leap(fd, file_bytes, stop)
+            if file_bytes - segment.size_bytes > _MAX_SCAN_BYTES:
+                self._skip_ahead(fd, file_bytes, stop)
             for position, size, base, last, timestamp_ms in _batches(fd, segment.size_bytes, file_bytes):
                 if last >= stop or base < self.offset:
                     break
@@ -59,20 +57,20 @@ class GrowingEnd:
                 self.offset = last + 1
         finally:
             segment.handle.release()
-        self._note_aborted(stop)
+        self._load_aborted(stop)
 
-    def _leap(self, fd: int, file_bytes: int, stop: int) -> None:
-        """Go on at the last batch below *stop* that the index leads to, if that is further than where we are."""
+    def _skip_ahead(self, fd: int, file_bytes: int, stop: int) -> None:
+        """Skip ahead to the last batch below *stop* that Kafka's offset index points to."""
         segment, builder, base = self.segment, self.segment.builder, self.segment.base
         assert builder is not None
-        known, most = segment.size_bytes, (file_bytes - segment.size_bytes) // _INTERVAL_BYTES
-        raw = _entries(
+        known, max_entries = segment.size_bytes, (file_bytes - segment.size_bytes) // _INTERVAL_BYTES
+        raw = _sample_index(
             segment.path(Suffix.INDEX),
             OFFSET_ENTRY_BYTES,
             lambda entry: int.from_bytes(entry[4:], "big") <= known,
             lambda entry: int.from_bytes(entry[:4], "big") + base < stop,
-            most,
-            spare=1,  # the newest one may be half written; when it is there, what belongs to the others is, too
+            max_entries,
+            spare=1,  # the newest entry may be half written; the time entries for the older ones are complete
         )
         offsets = OffsetEntries.from_bytes(raw, base, segment.where, file_bytes)
         if not len(offsets):
@@ -80,27 +78,27 @@ class GrowingEnd:
         position, last = offsets.positions[-1], offsets.relatives[-1] + base
         found = next(_batches(fd, position, file_bytes), None)
         if found is None or found[3] != last:
-            raise CorruptFile(segment.where, position, f"the index says that the batch here ends at {last}")
-        raw = _entries(
+            raise CorruptFile(segment.where, position, f"the offset index expects a batch ending at {last}")
+        raw = _sample_index(
             segment.path(Suffix.TIME_INDEX),
             TIME_ENTRY_BYTES,
             lambda entry: int.from_bytes(entry[8:], "big") + base < self.offset,
             lambda entry: int.from_bytes(entry[8:], "big") + base <= last,
-            most,
+            max_entries,
         )
         times = TimeEntries.from_bytes(raw, base, segment.where, None)
-        segment.size_bytes = position + found[1]  # as far as `has_time` may look
+        segment.size_bytes = position + found[1]  # the range that `is_time_entry_valid` may read
         builder.offsets.go_on_with(offsets, known)
         if times.last is not None and times.last[0] > builder.max_timestamp_ms:
             if not has_time(segment, fd, builder.offsets, times.last):
-                raise CorruptFile(segment.where, position, f"no batch has the time {times.last} that the index names")
+                raise CorruptFile(segment.where, position, f"time index entry {times.last} matches no batch")
             builder.times.go_on_with(times, self.offset)
             builder.max_timestamp_ms, builder.max_offset = times.last
         builder.since_bytes = 0
         segment.size_bytes, self.offset = position, found[2]
 
-    def _note_aborted(self, stop: int) -> None:
-        """Transactions whose abort lies below *stop*: they are in the index before anybody may read the marker."""
+    def _load_aborted(self, stop: int) -> None:
+        """Load the aborts below *stop*. Kafka writes their index entries before the markers become readable."""
         segment, entries = self.segment, self.segment.aborted
         assert entries is not None
         known = len(entries) * TXN_ENTRY_BYTES
@@ -120,8 +118,8 @@ class GrowingEnd:
 
 
 def _batches(fd: int, position: int, end: int) -> Iterator[tuple[int, int, int, int, int]]:
-    """(position, size, first offset, last offset, largest timestamp) of each whole batch from *position* on. What is no
-    batch ends it: somebody may be writing there."""
+    """Yield (position, size, first offset, last offset, max timestamp) of each complete batch from *position*. Stop at
+    bytes that do not parse, because Kafka may be writing there."""
     window, start = b"", position
     while position + MIN_BATCH_BYTES <= end:
         if min(position + HEADER_BYTES, end) > start + len(window):
@@ -147,30 +145,30 @@ def _batches(fd: int, position: int, end: int) -> Iterator[tuple[int, int, int, 
         position += size
 
 
-def _entries(
+def _sample_index(
     path: Path,
     entry_bytes: int,
     known: Callable[[bytes], bool],
     wanted: Callable[[bytes], bool],
-    most: int,
+    max_entries: int,
     *,
     spare: int = 0,
 ) -> bytes:
-    """Of an index file that somebody appends to about *most* entries, evenly, from the first that is not *known* to the
-    last that is *wanted*; the last *spare* ones of all do not count. Raises OSError."""
+    """Sample about *max_entries* entries evenly from a growing index file, from the first that is not *known* to the
+    last that is *wanted*. Ignore the newest *spare* entries. Raises OSError."""
     with path.open("rb", buffering=0) as file:
         fd = file.fileno()
 
         def entry(i: int) -> bytes:
             return os.pread(fd, entry_bytes, i * entry_bytes)
 
-        room = range(os.fstat(fd).st_size // entry_bytes)
-        used = bisect_left(room, True, key=lambda i: not any(entry(i)))
-        there = range(max(used - spare, 0))
-        first = bisect_left(there, True, key=lambda i: not known(entry(i)))
-        stop = bisect_left(there, True, lo=first, key=lambda i: not wanted(entry(i)))
+        slots = range(os.fstat(fd).st_size // entry_bytes)
+        used = bisect_left(slots, True, key=lambda i: not any(entry(i)))
+        usable = range(max(used - spare, 0))
+        first = bisect_left(usable, True, key=lambda i: not known(entry(i)))
+        stop = bisect_left(usable, True, lo=first, key=lambda i: not wanted(entry(i)))
         raw = os.pread(fd, (stop - first) * entry_bytes, first * entry_bytes)
     count = len(raw) // entry_bytes
-    step = max(count // max(most, 1), 1)
-    chosen = reversed(range(count - 1, -1, -step))  # the last one always
+    step = max(count // max(max_entries, 1), 1)
+    chosen = reversed(range(count - 1, -1, -step))  # always includes the last entry
     return b"".join(raw[i * entry_bytes : (i + 1) * entry_bytes] for i in chosen)

@@ -1,7 +1,4 @@
-"""Files of a log that another process writes and deletes: which lie where. Nothing is ever made or changed there.
-
-Its indexes are read as they are; what is wrong of them is made again in memory alone.
-"""
+"""Finds the segment files of a Kafka broker's replica. Nothing is written: bad indexes are rebuilt in memory."""
 
 import os
 from collections.abc import Iterable
@@ -62,8 +59,10 @@ def segments_in(
         stop = min(found, default=None)  # a later directory may have the same offsets with other segment boundaries
         found |= {base: files.segment(base) for base in files.bases if start <= base and (stop is None or base < stop)}
     segments = [
-        _MarkedSegment(one, context.fds) if one.marks else Segment(one.directory, base, context.fds)
-        for base, one in sorted(found.items())
+        _MarkedSegment(segment_files, context.fds)
+        if segment_files.marks
+        else Segment(segment_files.directory, base, context.fds)
+        for base, segment_files in sorted(found.items())
     ]
     for segment in segments:
         look_for_aborts(segment)
@@ -94,7 +93,7 @@ def measure_closed(segment: Segment) -> None:
 
 
 def look_for_aborts(segment: Segment) -> None:
-    """Whether a transaction has been aborted in it. Raises OSError."""
+    """Set `segment.has_txn_index` from the size of the file. Raises OSError."""
     try:
         segment.has_txn_index = os.stat(segment.path(Suffix.TXN_INDEX)).st_size >= TXN_ENTRY_BYTES
     except FileNotFoundError:
@@ -102,10 +101,10 @@ def look_for_aborts(segment: Segment) -> None:
 
 
 class OthersIndexes(IndexCache):
-    """Indexes of closed segments that are somebody else's. Where the log itself is gone FileNotFoundError says so."""
+    """The index cache for Kafka's segments. Raises FileNotFoundError if Kafka has deleted the `.log`."""
 
     def renew(self, segment: Segment) -> Indexes:
-        os.stat(segment.path(Suffix.LOG))  # the index went with the log: nothing is to be repaired
+        os.stat(segment.path(Suffix.LOG))  # an index that was deleted with its log needs no rebuild
         return super().renew(segment)
 
     def aborted(self, segment: Segment, next_base: int | None) -> AbortedEntries:
@@ -115,8 +114,8 @@ class OthersIndexes(IndexCache):
 
 
 @dataclass(frozen=True, slots=True)
-class _OnlyTold(RemadeAborted):
-    """Aborted transactions that no file gets."""
+class _InMemoryTxnIndex(RemadeAborted):
+    """A rebuilt transaction index that exists only in memory."""
 
     def put(self) -> bool:
         self.file.segment.has_txn_index = bool(len(self.entries))
@@ -124,7 +123,7 @@ class _OnlyTold(RemadeAborted):
 
 
 def context_for_others(context: LogContext) -> LogContext:
-    """*context* for logs that are somebody else's: with indexes of their own, and what is made again is not written."""
+    """Return a copy of *context* with its own index cache, which never writes rebuilt indexes to disk."""
 
     def remake(segment: Segment, size_bytes: int) -> RemadeIndexes:
         indexes, next_offset = build_indexes(segment, _INTERVAL_BYTES, size_bytes=size_bytes)
@@ -132,6 +131,6 @@ def context_for_others(context: LogContext) -> LogContext:
 
     def remake_aborted(segment: Segment, why: CorruptFile) -> RemadeAborted:
         entries = AbortedEntries(find_aborted(segment.directory, segment.base, segment.size_bytes))
-        return _OnlyTold(Remade(segment, segment.directory, (), context.disk), entries)
+        return _InMemoryTxnIndex(Remade(segment, segment.directory, (), context.disk), entries)
 
     return replace(context, indexes=OthersIndexes(remake, remake_aborted, context.repairs), remake=remake)

@@ -1,7 +1,7 @@
-"""Which offsets a log has lost between segments that it kept, remembered in the state directory beside the bytes cut.
+"""Tracks the offset ranges that a local log has lost, in a JSON file in the state directory.
 
-Nothing on the disk tells a lost offset from one that was never given out: the finding is written down once. It is
-judged once, too: by what the bucket has when the log begins, before a segment that was cut can be copied.
+The segments cannot distinguish a lost offset from one that was never assigned, so a gap is recorded when it is found.
+It is compared with the bucket once, before the truncated segment can be uploaded.
 """
 
 import json
@@ -24,17 +24,17 @@ Gap = tuple[int, int]
 
 @dataclass(frozen=True, slots=True)
 class Recorded:
-    """What the file says."""
+    """The contents of a gap file."""
 
     found: tuple[Gap, ...] = ()
-    """Not judged yet."""
+    """Gaps that have not been compared with the bucket yet."""
     lost: tuple[Gap, ...] = ()
-    """The bucket did not have them either."""
+    """Gaps that the bucket does not cover either."""
     reserved_end: int = 0
     """Offsets below this were assigned before the log lost its end. Appends must not start below it."""
 
     def within(self, log_start: int, log_end: int) -> "Recorded":
-        """Those that are not wholly outside of the log."""
+        """Return a copy without the gaps that are entirely outside the log."""
         reserved_end = self.reserved_end if self.reserved_end > log_end else 0
         return Recorded(_within(self.found, log_start, log_end), _within(self.lost, log_start, log_end), reserved_end)
 
@@ -47,7 +47,7 @@ class Recorded:
 
 @dataclass(frozen=True, slots=True)
 class GapFile:
-    """The gaps of one partition. A topic made anew under the same name has another id, and so another file."""
+    """The gap file of one partition. A re-created topic has a new id and therefore a new file."""
 
     root: Path
     disk: Disk = field(repr=False)
@@ -59,68 +59,68 @@ class GapFile:
         return self.root / partition_directory(self.name) / f"gaps-{self.topic_id}.json"
 
     def load(self) -> Recorded:
-        """None of either kind when the file is missing or broken."""
+        """Read the file. A missing or corrupt file has no gaps."""
         try:
             document = json.loads(self._path.read_text())
             return Recorded(_pairs(document["found"]), _pairs(document["lost"]), int(document.get("reserved_end", 0)))
         except FileNotFoundError:
             return Recorded()
         except (ValueError, KeyError, TypeError) as error:
-            log.warning("recorded gaps are not readable", extra={"file": str(self._path), "why": str(error)})
+            log.warning("ignoring a corrupt gap file", extra={"file": str(self._path), "why": str(error)})
             return Recorded()
 
     def add(self, gap: Gap) -> None:
-        """Note one as found; durable when it returns. Raises DiskFull, OSError."""
-        now = self.load()
-        if not now.holds(gap):
-            self.save(replace(now, found=_apart((*now.found, gap))))
+        """Durably record a newly found gap. Raises DiskFull, OSError."""
+        recorded = self.load()
+        if not recorded.holds(gap):
+            self.save(replace(recorded, found=_merge_overlapping((*recorded.found, gap))))
 
     def reserve(self, end: int) -> None:
         """Record that offsets below *end* were assigned; durable when it returns. Raises DiskFull, OSError."""
-        now = self.load()
-        if end > now.reserved_end:
-            self.save(replace(now, reserved_end=end))
+        recorded = self.load()
+        if end > recorded.reserved_end:
+            self.save(replace(recorded, reserved_end=end))
 
     def take_over(self, other: "GapFile") -> None:
-        """What *other* says is said here from now on, and there no more. Raises DiskFull, OSError."""
+        """Merge the gaps of *other* into this file and delete *other*. Raises DiskFull, OSError."""
         if other._path.exists():
             mine, theirs = self.load(), other.load()
-            found, lost = _apart((*mine.found, *theirs.found)), merged((*mine.lost, *theirs.lost))
+            found, lost = _merge_overlapping((*mine.found, *theirs.found)), merged((*mine.lost, *theirs.lost))
             self.save(Recorded(found, lost, max(mine.reserved_end, theirs.reserved_end)))
             other.forget()
 
     def forget(self) -> None:
-        """Remove it, if it is there. Raises OSError."""
+        """Delete the file if it exists. Raises OSError."""
         if self._path.exists():
             self.disk.unlink(self._path)
 
     def save(self, gaps: Recorded) -> None:
-        """Durable when it returns. Raises DiskFull, OSError."""
+        """Durably replace the file. Raises DiskFull, OSError."""
         make_folder(self.disk, self._path.parent)
         document = {"found": gaps.found, "lost": gaps.lost, "reserved_end": gaps.reserved_end}
         publish(self.disk, self._path, json.dumps(document).encode())
 
 
 class Gaps:
-    """The gaps of one log. Loop thread only, but for `keep`."""
+    """The gaps of one log. Event loop thread only, except for `keep`."""
 
     def __init__(self, file: GapFile, log_start: int, log_end: int) -> None:
         self._file = file
         self._lock = threading.Lock()
-        self._saved = self._now = file.load()
-        self._become(self._now.within(log_start, log_end))
+        self._saved = self._current = file.load()
+        self._replace(self._current.within(log_start, log_end))
 
     def within(self, log_start: int, log_end: int) -> tuple[Gap, ...]:
-        """All that are not wholly outside of the log."""
-        return _within(merged((*self._now.found, *self._now.lost)), log_start, log_end)
+        """Return the gaps that overlap [log_start, log_end)."""
+        return _within(merged((*self._current.found, *self._current.lost)), log_start, log_end)
 
     def pass_by(self, offset: int, stop: int) -> tuple[int, int]:
-        """[offset, stop) without what is lost of it at its beginning, up to where more is lost.
+        """Narrow [offset, stop) to its first range without a gap.
 
-        Ends of transactions may be among what is lost: no answer goes from one side to the other, or a reader would
-        take for aborted what its producer has written behind it.
+        A fetch response must not span a gap. The gap may contain an abort marker, and without it the consumer would
+        treat the producer's later records as aborted too.
         """
-        for begin, end in sorted((*self._now.found, *self._now.lost)):
+        for begin, end in sorted((*self._current.found, *self._current.lost)):
             if begin <= offset < end:
                 offset = end
             elif offset < begin < stop:
@@ -128,53 +128,53 @@ class Gaps:
         return offset, stop
 
     def found_within(self, start: int, stop: int) -> tuple[Gap, ...]:
-        """Those not judged yet that lie in [start, stop)."""
-        return tuple(gap for gap in self._now.found if start <= gap[0] and gap[1] <= stop)
+        """Return the gaps inside [start, stop) that have not been compared with the bucket yet."""
+        return tuple(gap for gap in self._current.found if start <= gap[0] and gap[1] <= stop)
 
     def __bool__(self) -> bool:
-        return bool(self._now.found or self._now.lost)
+        return bool(self._current.found or self._current.lost)
 
     def holds(self, gap: Gap) -> bool:
-        """Whether it is noted durably."""
+        """Return whether *gap* is durably recorded."""
         return self._saved.holds(gap)
 
     @property
     def found(self) -> tuple[Gap, ...]:
-        """Those not judged yet, ascending."""
-        return tuple(sorted(self._now.found))
+        """The gaps that have not been compared with the bucket yet, in ascending order."""
+        return tuple(sorted(self._current.found))
 
     def note(self, gap: Gap) -> None:
-        """One more is found; `keep` it before anything is done that hides it."""
-        self._now = replace(self._now, found=_apart((*self._now.found, gap)))
+        """Add a gap in memory. Call `keep` before changing any file that is evidence of it."""
+        self._current = replace(self._current, found=_merge_overlapping((*self._current.found, gap)))
 
     @property
     def reserved_end(self) -> int:
-        """See `Recorded.reserved_end`."""
-        return self._now.reserved_end
+        """See `RecordedGaps.reserved_end`."""
+        return self._current.reserved_end
 
     def lose_reserved(self, log_end: int) -> None:
         """Record the offsets from *log_end* to `reserved_end` as lost; durable when it returns."""
-        self._become(replace(self._now, lost=merged((*self._now.lost, (log_end, self._now.reserved_end)))))
+        self._replace(replace(self._current, lost=merged((*self._current.lost, (log_end, self._current.reserved_end)))))
 
     def cancel_reserved(self) -> None:
         """Allow the reserved offsets to be assigned again; durable when it returns."""
-        self._become(replace(self._now, reserved_end=0))
+        self._replace(replace(self._current, reserved_end=0))
 
     def keep(self) -> None:
-        """Make durable what is noted. Any thread. Raises DiskFull, OSError."""
+        """Durably save the gaps added by `note`. Safe in any thread. Raises DiskFull, OSError."""
         with self._lock:
-            self._save(self._now)
+            self._save(self._current)
 
     def judge(self, asked: Collection[Gap], healed: Collection[Gap]) -> None:
-        """Of *asked* what is found is judged: *healed* are gaps no more, others are lost. Durable when it returns."""
-        lost = (gap for gap in self._now.found if gap in asked and gap not in healed)
-        left = tuple(gap for gap in self._now.found if gap not in asked)
-        self._become(replace(self._now, found=left, lost=merged((*self._now.lost, *lost))))
+        """Durably resolve the gaps in *asked*: remove those in *healed*, and record the others as lost."""
+        lost = (gap for gap in self._current.found if gap in asked and gap not in healed)
+        left = tuple(gap for gap in self._current.found if gap not in asked)
+        self._replace(replace(self._current, found=left, lost=merged((*self._current.lost, *lost))))
 
-    def _become(self, gaps: Recorded) -> None:
+    def _replace(self, gaps: Recorded) -> None:
         with self._lock:
             self._save(gaps)
-            self._now = gaps
+            self._current = gaps
 
     def _save(self, gaps: Recorded) -> None:
         if gaps != self._saved:
@@ -190,13 +190,13 @@ def _pairs(rows: list[list[int]]) -> tuple[Gap, ...]:
     return tuple((int(start), int(stop)) for start, stop in rows)
 
 
-def _apart(gaps: tuple[Gap, ...]) -> tuple[Gap, ...]:
-    """Sorted, each once. Those that touch are of two segments: the bucket may have one of them and not the other."""
+def _merge_overlapping(gaps: tuple[Gap, ...]) -> tuple[Gap, ...]:
+    """Keep adjacent gaps separate: they belong to two segments, and the bucket may have only one of them."""
     return merged(gaps, touching=False)
 
 
 def merged(gaps: tuple[Gap, ...], *, touching: bool = True) -> tuple[Gap, ...]:
-    """Sorted, each once, those that overlap joined, and those that are *touching*."""
+    """Sort *gaps* and join those that overlap, and with *touching* also those that are adjacent."""
     joined: list[Gap] = []
     for start, stop in sorted(gaps):
         if joined and (start < joined[-1][1] or (touching and start == joined[-1][1])):

@@ -1,7 +1,7 @@
-"""The header of a record batch (storage/FORMAT.md, "Record batch" and "Message formats v0 and v1").
+"""The record batch header (FORMAT.md, "Record batch" and "Message formats v0 and v1").
 
-Base offset and leader epoch lie outside the CRC, so the broker assigns both without a new CRC. A message in format v0
-or v1 is presented as a batch without leader epoch or producer.
+The CRC does not cover the base offset and leader epoch, so the broker assigns both without recomputing it. A v0 or v1
+message is presented as a batch without leader epoch or producer.
 """
 
 import struct
@@ -53,19 +53,19 @@ DELETE_HORIZON = 0x40
 
 @dataclass(slots=True)
 class BatchHeader:
-    """One batch header as stored; -1 stands for "none" here, as on the wire. Read-only by convention: a frozen
-    dataclass costs three times as much to build, and one is built for every batch that comes in."""
+    """A batch header as stored, with -1 for absent values. Treat it as immutable; it is not frozen because one is built
+    for every incoming batch, and a frozen dataclass costs three times as much."""
 
     base_offset: int
     size_bytes: int
-    """The whole batch, its base offset and length fields included."""
+    """The total size, including the base offset and length fields."""
     leader_epoch: int
     magic: int
     crc: int
     attributes: int
     last_offset_delta: int
     base_timestamp_ms: int
-    """Time of the first record, or the delete horizon when `delete_horizon`."""
+    """The timestamp of the first record, or the delete horizon if `delete_horizon` is set."""
     max_timestamp_ms: int
     producer_id: int
     producer_epoch: int
@@ -82,12 +82,12 @@ class BatchHeader:
 
     @property
     def codec(self) -> int:
-        """0 none, 1 gzip, 2 snappy, 3 lz4, 4 zstd; 5-7 mean nothing yet."""
+        """0 none, 1 gzip, 2 snappy, 3 lz4, 4 zstd; 5 to 7 are unassigned."""
         return self.attributes & CODEC_MASK
 
     @property
     def log_append_time(self) -> bool:
-        """Every record has the time `max_timestamp_ms`, given by the broker."""
+        """Whether all records have the broker-assigned timestamp `max_timestamp_ms`."""
         return bool(self.attributes & LOG_APPEND_TIME)
 
     @property
@@ -100,7 +100,7 @@ class BatchHeader:
 
     @property
     def delete_horizon(self) -> bool:
-        """The base timestamp says when tombstones and markers of this batch may go (written by compaction)."""
+        """Whether compaction has set the base timestamp to the time when tombstones and markers may be removed."""
         return bool(self.attributes & DELETE_HORIZON)
 
     @property
@@ -132,12 +132,11 @@ class BatchHeader:
 
 
 def parse_header(buf: Buffer, position: int = 0, where: str = "") -> BatchHeader:
-    """The header at *position*; the batch itself need not lie in *buf* whole.
+    """Parse the header at *position*. *buf* need not contain the whole batch.
 
-    Pass HEADER_BYTES bytes, or fewer where the log ends. Nothing is decompressed, so a v0 or v1 wrapper appears as one
-    record at its last offset; `scan.read_header`, `SegmentScan` and `batch.walk` give its first offset and count.
-
-    Raises CorruptFile if the header is truncated, the magic is unknown, or the size is too small for a batch.
+    Pass HEADER_BYTES bytes, or fewer at the end of a log. Nothing is decompressed, so a v0 or v1 wrapper appears as one
+    record at its last offset; `read_header`, `SegmentScan` and `iter_batches` give its first offset and count. Raises
+    CorruptFile if the header is truncated, the magic is unknown, or the size is too small for a batch.
     """
     try:
         base, length, epoch, magic, crc, attributes, delta, first_ms, max_ms, pid, pepoch, sequence, count = (
@@ -149,7 +148,7 @@ def parse_header(buf: Buffer, position: int = 0, where: str = "") -> BatchHeader
         return _parse_legacy_header(buf, position, where)
     size_bytes = length + LENGTH_END
     if size_bytes < HEADER_BYTES:
-        raise CorruptFile(where, position, f"batch of {size_bytes} bytes, its header alone has {HEADER_BYTES}")
+        raise CorruptFile(where, position, f"batch size {size_bytes} is below the header size {HEADER_BYTES}")
     return BatchHeader(
         base, size_bytes, epoch, magic, crc, attributes, delta, first_ms, max_ms, pid, pepoch, sequence, count
     )  # fmt: skip
@@ -163,10 +162,10 @@ def _parse_legacy_header(buf: Buffer, position: int, where: str) -> BatchHeader:
     """
     available = min(memoryview(buf).nbytes - position, HEADER_BYTES)
     if available < MIN_BATCH_BYTES or memoryview(buf)[position + MAGIC_AT] == MAGIC:
-        raise CorruptFile(where, position, f"no room for a batch header of {HEADER_BYTES} bytes")
+        raise CorruptFile(where, position, f"truncated batch header: expected {HEADER_BYTES} bytes")
     offset, length, crc, magic, attributes, timestamp_ms = _LEGACY_HEADER.unpack_from(buf, position)
     if magic not in LEGACY_KEY_AT:
-        raise CorruptFile(where, position, f"batch magic {magic}, only 0 to {MAGIC} are known")
+        raise CorruptFile(where, position, f"unknown batch magic {magic}: expected 0 to {MAGIC}")
     size_bytes, at = length + LENGTH_END, LEGACY_KEY_AT[magic]
     valid = size_bytes >= at + 2 * _LENGTH.size
     if valid and at + _LENGTH.size <= available:
@@ -175,7 +174,7 @@ def _parse_legacy_header(buf: Buffer, position: int, where: str) -> BatchHeader:
         if valid and at + _LENGTH.size <= available:
             valid = at + _LENGTH.size + max(_LENGTH.unpack_from(buf, position + at)[0], 0) == size_bytes
     if not valid:
-        raise CorruptFile(where, position, f"no batch begins here (magic {magic}, {size_bytes} bytes)")
+        raise CorruptFile(where, position, f"invalid batch header (magic {magic}, {size_bytes} bytes)")
     attributes &= CODEC_MASK | LOG_APPEND_TIME if magic else CODEC_MASK
     time_ms = timestamp_ms if magic else NO_TIMESTAMP
     return BatchHeader(offset, size_bytes, -1, magic, crc, attributes, 0, time_ms, time_ms, -1, -1, -1, 1)
@@ -196,7 +195,7 @@ def refuse_unknown_format(head: Buffer, where: str, position: int, left_bytes: i
 
 
 def encode_header(header: BatchHeader) -> bytes:
-    """The 61 bytes of *header*, its CRC as it stands there."""
+    """Encode *header* as 61 bytes without recomputing its CRC."""
     return _HEADER.pack(
         header.base_offset,
         header.size_bytes - LENGTH_END,
@@ -215,12 +214,12 @@ def encode_header(header: BatchHeader) -> bytes:
 
 
 def actual_crc(buf: Buffer, position: int, size_bytes: int) -> int:
-    """The CRC-32C of what the CRC of the batch [position, position + size_bytes) covers; nothing is copied."""
+    """Compute the CRC-32C of the v2 batch at *position* without copying it."""
     return crc32c(memoryview(buf)[position + CRC_START : position + size_bytes])
 
 
 def check_crc(buf: Buffer, position: int, size_bytes: int) -> bool:
-    """Whether the batch [position, position + size_bytes) lies in *buf* whole and unharmed."""
+    """Return whether *buf* contains the complete batch at *position* and its CRC matches."""
     view = memoryview(buf)
     stop = position + size_bytes
     if size_bytes < MIN_BATCH_BYTES or stop > view.nbytes:

@@ -1,4 +1,4 @@
-"""What the bucket gives back to a log whose own files have lost it (ENGINE.md, "Recovery"). Before the log begins."""
+"""Resets or completes a local log's state from the bucket, before its first append (ENGINE.md, "Recovery")."""
 
 from pathlib import Path
 from typing import Protocol
@@ -16,11 +16,11 @@ from tierd.storage.segments import Segments
 from tierd.storage.snapshot import parse_snapshot
 from tierd.storage.snapshots import Snapshots
 
-_MADE_EMPTY = frozenset({Suffix.LOG, Suffix.INDEX, Suffix.TIME_INDEX})
+_CREATED_WITH_SEGMENT = frozenset({Suffix.LOG, Suffix.INDEX, Suffix.TIME_INDEX})
 
 
 class SeedFiles(Protocol):
-    """Files of the bucket's last segment, with which a log goes on above it."""
+    """The producer snapshot and leader epoch checkpoint of the last remote segment."""
 
     @property
     def snapshot(self) -> bytes: ...
@@ -30,10 +30,10 @@ class SeedFiles(Protocol):
 
 
 def memory_of(seed: SeedFiles, lineage: Lineage, now_ms: int) -> Producers:
-    """The producers at the end of the bucket's copy; *lineage* becomes what it was there. Raises CorruptFile, OSError.
+    """Return the producer state in *seed*, and save its epochs in *lineage*. Raises CorruptFile, OSError.
 
-    Comes before the log restarts there: a start after a crash in between drops what lies beyond the old end, and comes
-    here again.
+    Call it before resetting the log. After a crash in between, startup drops the epochs beyond the old log end offset
+    and repeats this step.
     """
     producers = Producers.from_entries(parse_snapshot(seed.snapshot, "snapshot in the bucket"), now_ms)
     lineage.replace(parse_epochs(seed.leader_epochs, "leader epochs in the bucket"))
@@ -50,9 +50,8 @@ def recall(
     seed: SeedFiles,
     at: int,
 ) -> Producers:
-    """The producers as they are at the log end, from *seed*, which tells of all batches below *at*, and a replay of
-    the local ones from there on; snapshots and epochs are put right. Any thread. Raises CorruptFile, DiskFull, OSError.
-    """
+    """Return the producer state at the log end: *seed* covers the batches below *at*, and local ones are replayed.
+    Snapshots and leader epochs are corrected too. Safe in any thread. Raises CorruptFile, DiskFull, OSError."""
     now_ms = context.clock.now_ms()
     producers = Producers.from_entries(parse_snapshot(seed.snapshot, "snapshot in the bucket"), now_ms)
     older = parse_epochs(seed.leader_epochs, "leader epochs in the bucket")
@@ -63,7 +62,7 @@ def recall(
     for i, segment in enumerate(segments):
         next_base = segments.next_base(i)
         if next_base is not None and next_base <= at:
-            continue  # it is in the bucket, with a snapshot of its own
+            continue  # it has been uploaded together with its snapshot
         if segment.base >= at:
             snapshots.write(segment.base, producers)
             kept.add(segment.base)
@@ -75,9 +74,8 @@ def recall(
 def set_aside(
     context: LogContext, name: TopicPartition, segments: Segments, snapshots: Snapshots, *, newest_first: bool = False
 ) -> None:
-    """Move every file that is still there away, oldest first or newest first: a crash in between must not leave a
-    hole among what is there. Repeating it is fine. A log without a record, as a start makes it, just goes, with its
-    indexes: nothing is in it."""
+    """Move all segment files to quarantine, working from one end so that a crash leaves no hole. Idempotent. An empty
+    `.log` and its indexes are deleted instead."""
     for segment in reversed(list(segments)) if newest_first else segments:
         context.indexes.forget(segment)
         segment.handle.drop()
@@ -85,7 +83,7 @@ def set_aside(
         for path in segment.files():
             if not path.exists():
                 continue
-            if blank and path.suffix in _MADE_EMPTY:
+            if blank and path.suffix in _CREATED_WITH_SEGMENT:
                 context.disk.unlink(path)
             else:
                 context.set_aside.move(name, path)
@@ -105,7 +103,7 @@ def restart_empty(
     offset: int,
     settings: TopicSettings,
 ) -> None:
-    """Go on with one empty segment at *offset*, durable when this returns. The old ones are set aside first."""
+    """Quarantine all segments and durably create one empty segment at *offset*."""
     set_aside(context, name, segments, snapshots)
     snapshots.sweep(set())
     fresh = new_segment(segments.active, offset, context.fds, context.disk, settings)

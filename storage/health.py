@@ -1,6 +1,6 @@
-"""Whether a data directory can be used: the first error of its disk takes it offline, until a restart looks again.
+"""Disk failure detection: the first I/O error takes a data directory offline until the next restart.
 
-WatchedDisk sees every durable write; who reads tells `DirectoryHealth.note` itself. Any thread may tell.
+MonitoredDisk reports write errors. Readers call `DirectoryHealth.note` themselves, from any thread.
 """
 
 import errno
@@ -15,7 +15,7 @@ from tierd.base.errors import DiskFull
 
 log = logging.getLogger(__name__)
 
-_NOT_THE_DISK = frozenset(
+_HARMLESS_ERRNOS = frozenset(
     {
         errno.EEXIST,
         errno.ENOTEMPTY,
@@ -29,48 +29,48 @@ _NOT_THE_DISK = frozenset(
         errno.ECONNRESET,
     }
 )
-"""These say nothing about the disk; every other error does (Kafka takes a directory offline for any)."""
+"""Errors that do not indicate a disk failure. All others do; Kafka takes a directory offline for any I/O error."""
 
 
 class DirectoryHealth:
-    """Of one data directory. The first failure stays."""
+    """Records the first failure of one data directory."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self.reason: str | None = None
-        """Why the directory is offline; None while it is not."""
+        """Why the directory is offline, or None if it is online."""
         self.on_failure: Callable[[], None] | None = None
-        """Called once, in the thread that met the error; must be quick."""
+        """Called once, in the thread that hit the error. It must not block."""
 
     def note(self, error: BaseException) -> bool:
-        """Tell of an error met in this directory; whether it is one of its disk."""
-        if not isinstance(error, OSError) or not self._counts(error):
+        """Report an error from this directory, and return whether it indicates a disk failure."""
+        if not isinstance(error, OSError) or not self._is_disk_failure(error):
             return False
         self.fail(str(error))
         return True
 
-    def _counts(self, error: OSError) -> bool:
+    def _is_disk_failure(self, error: OSError) -> bool:
         if error.errno == errno.ENOENT:
-            return not self.path.is_dir()  # single files go and come; without the directory itself nothing is left
-        return error.errno not in _NOT_THE_DISK
+            return not self.path.is_dir()  # a missing file is normal, but a missing data directory is not
+        return error.errno not in _HARMLESS_ERRNOS
 
     def fail(self, reason: str) -> None:
         if self.reason is not None:
             return
         self.reason = reason
-        log.error("data directory failed, it is offline until the next start", extra={"path": self.path, "why": reason})
+        log.error("data directory failed and is offline until restart", extra={"path": self.path, "why": reason})
         if self.on_failure is not None:
             self.on_failure()
 
 
 class WatchedDisk:
-    """A Disk that tells *health* of every error below its directory; the error is raised all the same."""
+    """A Disk that reports errors under the data directory to *health* and re-raises them."""
 
     def __init__(self, disk: Disk, health: DirectoryHealth) -> None:
         self._disk = disk
         self._health = health
 
-    def _met(self, error: OSError, path: Path) -> None:
+    def _report(self, error: OSError, path: Path) -> None:
         if path.is_relative_to(self._health.path):
             self._health.note(error)
 
@@ -78,7 +78,7 @@ class WatchedDisk:
         try:
             file = self._disk.open(path, create=create)
         except OSError as error:
-            self._met(error, path)
+            self._report(error, path)
             raise
         return WatchedFile(file, self._health) if path.is_relative_to(self._health.path) else file
 
@@ -86,7 +86,7 @@ class WatchedDisk:
         try:
             self._disk.write_new(path, data)
         except OSError as error:
-            self._met(error, path)
+            self._report(error, path)
             raise
 
     def fsync_file(self, path: Path) -> None:
@@ -99,10 +99,10 @@ class WatchedDisk:
         try:
             fsync(path)
         except OSError as error:
-            self._met(error, path)
+            self._report(error, path)
             raise
         except DiskFull as error:
-            # Space that was promised is not there: what the file holds now is as unknown as after any failed fsync.
+            # The kernel could not write data that it had accepted, so the file's contents are unknown.
             if path.is_relative_to(self._health.path):
                 self._health.fail(f"fsync failed: {error}")
             raise
@@ -111,50 +111,50 @@ class WatchedDisk:
         try:
             self._disk.replace(source, target)
         except OSError as error:
-            self._met(error, source)
-            self._met(error, target)
+            self._report(error, source)
+            self._report(error, target)
             raise
 
     def link_new(self, source: Path, target: Path) -> None:
         try:
             self._disk.link_new(source, target)
         except OSError as error:
-            self._met(error, target)
+            self._report(error, target)
             raise
 
     def unlink(self, path: Path) -> None:
-        self._plain(path, self._disk.unlink)
+        self._call(path, self._disk.unlink)
 
     def mkdir(self, path: Path) -> None:
-        self._plain(path, self._disk.mkdir)
+        self._call(path, self._disk.mkdir)
 
     def rmdir(self, path: Path) -> None:
-        self._plain(path, self._disk.rmdir)
+        self._call(path, self._disk.rmdir)
 
-    def _plain(self, path: Path, work: Callable[[Path], None]) -> None:
+    def _call(self, path: Path, work: Callable[[Path], None]) -> None:
         try:
             work(path)
         except OSError as error:
-            self._met(error, path)
+            self._report(error, path)
             raise
 
     def set_mtime(self, path: Path, mtime_ms: int) -> None:
         try:
             self._disk.set_mtime(path, mtime_ms)
         except OSError as error:
-            self._met(error, path)
+            self._report(error, path)
             raise
 
     def free_bytes(self, path: Path) -> int:
         try:
             return self._disk.free_bytes(path)
         except OSError as error:
-            self._met(error, path)
+            self._report(error, path)
             raise
 
 
 class WatchedFile:
-    """A DiskFile of a WatchedDisk."""
+    """A DiskFile that reports its errors to a DirectoryHealth."""
 
     __slots__ = ("_file", "_health", "fd")
 

@@ -1,4 +1,4 @@
-"""Time searches over stored batches whose header lacks the max timestamp (storage/ENGINE.md, "Time lookups").
+"""Time searches over stored batches whose header lacks the max timestamp (ENGINE.md, "Time lookups").
 
 Time indexes, manifests and retention use header timestamps, so the record timestamps of such a batch are *hidden* from
 them. Produce corrects the header, but segments written earlier may contain such batches, and nothing marks those
@@ -24,7 +24,7 @@ MAX_AHEAD_MS = HOUR_MS
 
 
 class Check(Enum):
-    """How a segment is searched for hidden timestamps."""
+    """How a segment is searched for record timestamps that its batch headers omit."""
 
     ALL = auto()
     """Read every batch."""
@@ -40,7 +40,7 @@ class SegmentTimes(NamedTuple):
     base: int
     size_bytes: int
     largest_timestamp_ms: int | None
-    """According to the batch headers."""
+    """The largest timestamp according to the batch headers."""
     append_ms: int
 
 

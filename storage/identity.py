@@ -1,4 +1,4 @@
-"""Whose a data directory is (`meta.properties`), and which topic a partition directory belongs to."""
+"""Reads and assigns the node, cluster and directory ids (`meta.properties`) and topic ids (`partition.metadata`)."""
 
 import hashlib
 import os
@@ -25,15 +25,15 @@ def read_identity(directory: Path) -> MetaProperties | None:
 
     Raises CorruptFile, OSError.
     """
-    found = _read_meta(directory / META_PROPERTIES)
-    assigned = None if found is None else _read_meta(directory / TIERD_PROPERTIES)
-    if found is None or assigned is None:
-        return found
+    meta = _read_meta(directory / META_PROPERTIES)
+    assigned = None if meta is None else _read_meta(directory / TIERD_PROPERTIES)
+    if meta is None or assigned is None:
+        return meta
     # The registry refers to the assigned directory id, so it stays in use if Kafka adds its own later.
     return replace(
-        found,
-        cluster_id=found.cluster_id or assigned.cluster_id,
-        directory_id=assigned.directory_id or found.directory_id,
+        meta,
+        cluster_id=meta.cluster_id or assigned.cluster_id,
+        directory_id=assigned.directory_id or meta.directory_id,
     )
 
 
@@ -54,64 +54,63 @@ def _read_meta(path: Path) -> MetaProperties | None:
 
 
 def identify(directory: Path, disk: Disk, node_id: int, cluster_id: str | None) -> MetaProperties:
-    """Read the directory's identity, or give it one. What Kafka wrote is kept; only what is missing is added.
+    """Return the directory's identity, keeping the ids that Kafka wrote and adding the missing ones.
 
     The `meta.properties` of a ZooKeeper-mode broker is never changed: that broker refuses to start if the file differs
     between its log directories or names another cluster than ZooKeeper. Missing ids go to `tierd.properties` instead.
-
-    Raises StartRefused when it belongs to another node or cluster.
+    Raises StartRefused if the directory belongs to another node or cluster.
     """
     path = directory / META_PROPERTIES
     try:
         found = read_identity(directory)
     except CorruptFile as error:
-        raise StartRefused(
-            f"{error}; put the right file back, or move it away to give the directory a new id"
-        ) from error
+        raise StartRefused(f"{error}; restore the file, or remove it to give the directory a new id") from error
     if found is None:
         found = MetaProperties(node_id=None, cluster_id=None, directory_id=None)
         if (directory / TIERD_PROPERTIES).exists():
             disk.unlink(directory / TIERD_PROPERTIES)
     if found.node_id is not None and found.node_id != node_id:
-        raise StartRefused(f"{path} is node {found.node_id}'s, this is node {node_id}; set node.id = {found.node_id}")
+        raise StartRefused(
+            f"{path} belongs to node {found.node_id}, but this is node {node_id}; set node.id = {found.node_id}"
+        )
     if cluster_id is not None and found.cluster_id is not None and found.cluster_id != cluster_id:
-        raise StartRefused(f"{path} belongs to cluster {found.cluster_id}, this is cluster {cluster_id}")
-    whole = replace(
+        raise StartRefused(f"{path} belongs to cluster {found.cluster_id}, but this is cluster {cluster_id}")
+    complete = replace(
         found,
         node_id=node_id,
         cluster_id=found.cluster_id or cluster_id or str(generate_id()),
         directory_id=found.directory_id or generate_id(),
     )
-    if whole != found:
+    if complete != found:
         written = time.strftime("%a %b %d %H:%M:%S UTC %Y", time.gmtime())
         target = directory / TIERD_PROPERTIES if found.version == ZOOKEEPER_VERSION else path
-        publish(disk, target, encode_meta_properties(whole, written))
-    return whole
+        publish(disk, target, encode_meta_properties(complete, written))
+    return complete
 
 
 def generate_id() -> Uuid:
-    """Random, and unlike the ids with a dash in front easy to type after an option."""
+    """Return a random id that does not start with a dash, so that it is not mistaken for a command line option."""
     while True:
-        found = Uuid(os.urandom(ID_BYTES))
-        if not str(found).startswith("-"):
-            return found
+        candidate = Uuid(os.urandom(ID_BYTES))
+        if not str(candidate).startswith("-"):
+            return candidate
 
 
 def topic_id_of(directory: Path) -> Uuid | None:
-    """The topic id that a partition directory names; None when the file is missing or does not parse."""
+    """Return the topic id in `partition.metadata`, or None if the file is missing or corrupt."""
     path = directory / PARTITION_METADATA
     try:
-        found = parse_partition_metadata(path.read_bytes(), str(path))
+        topic_id = parse_partition_metadata(path.read_bytes(), str(path))
     except (FileNotFoundError, CorruptFile):
         return None
-    return None if found == NO_ID else found
+    return None if topic_id == NO_ID else topic_id
 
 
 def stand_in_id(topic: str) -> Uuid:
-    """What a topic is called by id in this process while nobody knows its own: always the same, and written nowhere."""
+    """Return a deterministic id for a topic whose real id is unknown. It is never written to `partition.metadata`."""
     return Uuid(hashlib.sha256(b"a topic without an id: " + topic.encode()).digest()[:ID_BYTES])
 
 
 def write_topic_id(directory: Path, disk: Disk, topic_id: Uuid) -> None:
-    """Not fsynced: the registry knows the id, and the first flush of the partition makes the name durable."""
+    """Write `partition.metadata` without fsync: the registry has the id, and the first flush makes the file durable."""
     disk.write_new(directory / PARTITION_METADATA, encode_partition_metadata(topic_id))

@@ -1,7 +1,7 @@
-"""The offset index `.index` (storage/FORMAT.md, "Offset index"): every few KiB one entry that leads to a batch.
+"""The offset index file `.index`, which maps offsets to batch positions (FORMAT.md, "Offset index").
 
-An index may be sparser than a rebuild would make it and may be preallocated: zeros after the last entry are
-room, not entries (the first batch of a segment never has one, so no real entry is all zero).
+An index may be sparser than a rebuilt one. Trailing zeros are preallocated space: no real entry is all zeros, because
+the first batch of a segment never gets one.
 """
 
 import struct
@@ -19,7 +19,7 @@ assert _ENTRY.size == ENTRY_BYTES
 
 Raw = bytes | bytearray | memoryview
 MAX_RELATIVE = 2**31 - 1
-"""A segment must roll before an offset is further than this from its base, or its file larger."""
+"""The largest relative offset or file position in an index. A segment must roll before it exceeds either."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -27,14 +27,14 @@ class IndexEntry:
     offset: int
     """The last offset of the batch."""
     position: int
-    """Where the batch begins in the `.log`."""
+    """The position of the batch in the `.log`."""
 
 
 Entry = TypeVar("Entry")
 
 
 class IndexView(ABC, Generic[Entry]):
-    """The entries in the bytes of an index, made into objects only where somebody asks for them."""
+    """A sequence over the bytes of an index file that decodes entries on demand."""
 
     entry_bytes: ClassVar[int]
 
@@ -48,13 +48,13 @@ class IndexView(ABC, Generic[Entry]):
 
     @abstractmethod
     def _follows(self, entry: Entry, before: Entry | None) -> bool:
-        """Whether *entry* can be the first one, or the one after *before*."""
+        """Return whether *entry* can follow *before*, or be the first entry if that is None."""
 
     def __len__(self) -> int:
         return self.count
 
     def __getitem__(self, i: int) -> Entry:
-        """The *i*-th entry, counted from the front; IndexError past either end."""
+        """Return entry *i*. Negative indexes raise IndexError."""
         if not 0 <= i < self.count:
             raise IndexError(i)
         return self._entry(i)
@@ -71,7 +71,7 @@ class IndexView(ABC, Generic[Entry]):
         return self[self.count - 1] if self.count else None
 
     def good(self) -> Iterator[Entry]:
-        """The entries before the first that cannot be one."""
+        """Yield the entries up to the first invalid one."""
         before: Entry | None = None
         for entry in self:
             if not self._follows(entry, before):
@@ -80,21 +80,21 @@ class IndexView(ABC, Generic[Entry]):
             before = entry
 
     def checked(self, where: str) -> list[Entry]:
-        """All entries. Raises CorruptFile unless they are whole, in order, and nothing but zeros behind the last."""
-        found = list(self.good())
-        if len(found) < self.count:
-            why = f"after {found[-1]}" if found else f"cannot be in a segment that begins at {self.base}"
-            raise CorruptFile(where, len(found) * self.entry_bytes, f"entry {self[len(found)]} {why}")
+        """Return all entries. Raise CorruptFile unless they are complete, ordered and followed only by zeros."""
+        entries = list(self.good())
+        if len(entries) < self.count:
+            reason = f"cannot follow {entries[-1]}" if entries else f"is invalid for base offset {self.base}"
+            raise CorruptFile(where, len(entries) * self.entry_bytes, f"entry {self[len(entries)]} {reason}")
         torn = len(self.raw) % self.entry_bytes
         if torn:
-            raise CorruptFile(where, len(self.raw) - torn, f"{torn} stray bytes after the last whole entry")
+            raise CorruptFile(where, len(self.raw) - torn, f"{torn} stray bytes after the last complete entry")
         if any(bytes(self.raw[self.count * self.entry_bytes :])):
-            raise CorruptFile(where, self.count * self.entry_bytes, "an empty entry before a used one")
-        return found
+            raise CorruptFile(where, self.count * self.entry_bytes, "an empty entry precedes a used one")
+        return entries
 
 
 class OffsetIndex(IndexView[IndexEntry]):
-    """Nothing is checked in a look-up: `parse_index` does that. It costs about 2 us in an index of 100,000 entries."""
+    """Lookups take about 2 us with 100,000 entries. They do not validate the index; `parse_index` does."""
 
     entry_bytes = ENTRY_BYTES
 
@@ -108,12 +108,12 @@ class OffsetIndex(IndexView[IndexEntry]):
         return entry.offset > before.offset and entry.position > before.position
 
     def floor(self, offset: int) -> IndexEntry | None:
-        """The last entry whose offset is <= *offset*: its batch or a later one holds *offset*. None: start at 0."""
+        """Return the last entry at or below *offset*, where a scan for it can start; None means position 0."""
         i = bisect_right(range(self.count), offset - self.base, key=self._relative)
         return self[i - 1] if i else None
 
     def floor_position(self, position: int) -> IndexEntry | None:
-        """The last entry at *position* or before it; None when there is none."""
+        """Return the last entry at or before *position*, or None."""
         i = bisect_right(range(self.count), position, key=self._position)
         return self[i - 1] if i else None
 
@@ -127,17 +127,14 @@ class OffsetIndex(IndexView[IndexEntry]):
 
 
 def used_entries(raw: Raw, entry_bytes: int) -> int:
-    """How many whole entries lie before the zeros at the end (entries are never all zero). 16 looks for 64 KiB."""
-    whole = len(raw) // entry_bytes
-    room = bytes(entry_bytes)
-    return bisect_left(range(whole), True, key=lambda i: raw[i * entry_bytes : (i + 1) * entry_bytes] == room)
+    """Return the number of entries before the trailing zeros, by binary search. No entry is all zeros."""
+    slots = len(raw) // entry_bytes
+    empty = bytes(entry_bytes)
+    return bisect_left(range(slots), True, key=lambda i: raw[i * entry_bytes : (i + 1) * entry_bytes] == empty)
 
 
 def parse_index(raw: Raw, base: int, where: str = "") -> list[IndexEntry]:
-    """All entries, checked: whole, ascending in both numbers, nothing but zeros after the last.
-
-    Raises CorruptFile; that a batch really begins at each position only the `.log` can tell.
-    """
+    """Return all entries, or raise CorruptFile; see `IndexView.checked`. They are not compared with the `.log`."""
     return OffsetIndex(raw, base).checked(where)
 
 

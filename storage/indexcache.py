@@ -1,4 +1,4 @@
-"""Indexes of closed segments that readers have in use, under one limit of memory. Loop thread only."""
+"""A memory-bounded LRU cache of the indexes of closed segments. Event loop thread only."""
 
 from collections import OrderedDict
 from collections.abc import Callable
@@ -13,12 +13,11 @@ from tierd.storage.segment import Indexes, Segment, read_aborted, read_indexes
 DEFAULT_LIMIT_BYTES = 16 * 1024 * 1024
 
 _Key = tuple[Segment, bool]
-"""With True what is held are its aborted transactions."""
+"""True selects the segment's transaction index, False its offset and time indexes."""
 
 
 class IndexCache:
-    """Least recently used goes first; what is wrong on disk is rebuilt from the `.log` on first use, and until that is
-    done Repairing is raised."""
+    """A corrupt index is rebuilt from the `.log` on first use. RepairInProgress is raised until that has finished."""
 
     def __init__(
         self,
@@ -27,26 +26,26 @@ class IndexCache:
         repairs: Repairs,
         limit_bytes: int = DEFAULT_LIMIT_BYTES,
     ) -> None:
-        """*remake* and *remake_aborted* are called in any thread; the first one gets how much of the log counts."""
+        """Both rebuild functions may run in any thread. *remake* receives the number of bytes to index."""
         self._remake = remake
         self._remake_aborted = remake_aborted
         self._repairs = repairs
         self._limit_bytes = limit_bytes
         self._used_bytes = 0
-        self._held: OrderedDict[_Key, int] = OrderedDict()
+        self._entry_bytes: OrderedDict[_Key, int] = OrderedDict()
         self._aborted: dict[Segment, AbortedEntries] = {}
-        self._unsettled: dict[Segment, Remade] = {}
+        self._staged: dict[Segment, Remade] = {}
 
     @property
     def used_bytes(self) -> int:
         return self._used_bytes
 
     def of(self, segment: Segment) -> Indexes:
-        """The indexes of a closed segment. Raises OSError, and CorruptFile when the log itself is corrupt."""
+        """Return the indexes of a closed segment. Raises OSError, and CorruptFile if the `.log` is corrupt."""
         loaded = segment.loaded
         if loaded is not None:
-            if (segment, False) in self._held:
-                self._held.move_to_end((segment, False))
+            if (segment, False) in self._entry_bytes:
+                self._entry_bytes.move_to_end((segment, False))
             return loaded
         try:
             loaded = read_indexes(segment, None)
@@ -56,26 +55,26 @@ class IndexCache:
         return loaded
 
     def renew(self, segment: Segment) -> Indexes:
-        """An entry led astray: build the indexes again from the log; of the active segment, too."""
-        self._let_go((segment, False))
-        self._repairs.do(segment, partial(self._renewing, segment, segment.size_bytes))
-        made = segment.loaded if segment.builder is None else segment.builder
-        assert made is not None
-        return Indexes(made.offsets, made.times)
+        """Rebuild the indexes of a closed or active segment after an entry proved wrong."""
+        self._remove((segment, False))
+        self._repairs.do(segment, partial(self._rebuild, segment, segment.size_bytes))
+        rebuilt = segment.loaded if segment.builder is None else segment.builder
+        assert rebuilt is not None
+        return Indexes(rebuilt.offsets, rebuilt.times)
 
-    def _renewing(self, segment: Segment, size_bytes: int) -> Callable[[], None]:
+    def _rebuild(self, segment: Segment, size_bytes: int) -> Callable[[], None]:
         remade = self._remake(segment, size_bytes)
         return lambda: self.take(remade)
 
     def take(self, remade: RemadeIndexes) -> None:
-        """They hold from now on, unless the segment is gone. Raises OSError."""
+        """Install rebuilt indexes, unless the segment has been removed. Raises OSError."""
         segment, indexes = remade.files.segment, remade.indexes
         builder = segment.builder
         if builder is None and segment.size_bytes > remade.size_bytes:
-            remade.files.discard()  # appended to and closed meanwhile: these lack the end
+            remade.files.discard()  # the segment grew and was closed meanwhile, so these are incomplete
         elif not (segment.checked or segment.gone):
             self.keep(segment, indexes)
-            self._unsettled[segment] = remade.files
+            self._staged[segment] = remade.files
         elif remade.files.put():
             if builder is None:
                 self.keep(segment, indexes)
@@ -85,28 +84,28 @@ class IndexCache:
             builder.offsets, builder.times = indexes.offsets, indexes.times
 
     def unsettled(self, segment: Segment) -> Remade | None:
-        """Index files that wait until *segment* is settled: until then those on the disk may tell of what is lost. Put
-        them in place, then."""
-        return self._unsettled.pop(segment, None)
+        """Hand over the staged index files of *segment*, which the caller installs after validating it. Until then the
+        old files stay on disk, because they may be evidence of lost offsets."""
+        return self._staged.pop(segment, None)
 
     def aborted(self, segment: Segment, next_base: int | None) -> AbortedEntries:
-        """Aborted transactions whose marker lies in *segment*, closed or not, which ends at *next_base*. Raises
-        OSError, and CorruptFile when they are lost and the log itself does not tell."""
+        """Return the aborted transactions whose marker is in *segment*, which ends at *next_base*. Raises OSError, and
+        CorruptFile if the transaction index is corrupt and cannot be rebuilt."""
         if segment.aborted is not None:
             return segment.aborted
         entries = self._aborted.get(segment)
         if entries is not None:
-            self._held.move_to_end((segment, True))
+            self._entry_bytes.move_to_end((segment, True))
             return entries
         try:
             entries = read_aborted(segment, next_base)
         except CorruptFile as error:
-            self._repairs.do(segment, partial(self._renewing_aborted, segment, error))
+            self._repairs.do(segment, partial(self._rebuild_txn_index, segment, error))
             return self._aborted[segment]
         self.keep_aborted(segment, entries)
         return entries
 
-    def _renewing_aborted(self, segment: Segment, why: CorruptFile) -> Callable[[], None]:
+    def _rebuild_txn_index(self, segment: Segment, why: CorruptFile) -> Callable[[], None]:
         remade = self._remake_aborted(segment, why)
 
         def take() -> None:
@@ -116,31 +115,31 @@ class IndexCache:
         return take
 
     def keep(self, segment: Segment, loaded: Indexes) -> None:
-        """Hold *loaded* for *segment* and let go of others beyond the limit."""
-        self._let_go((segment, False))
+        """Cache the indexes of *segment*, evicting others if the limit is exceeded."""
+        self._remove((segment, False))
         segment.loaded = loaded
-        self._hold((segment, False), loaded.size_bytes)
+        self._add((segment, False), loaded.size_bytes)
 
     def keep_aborted(self, segment: Segment, entries: AbortedEntries) -> None:
-        """The same for the aborted transactions of a closed segment."""
-        self._let_go((segment, True))
+        """Cache the aborted transactions of a closed segment."""
+        self._remove((segment, True))
         self._aborted[segment] = entries
-        self._hold((segment, True), entries.size_bytes)
+        self._add((segment, True), entries.size_bytes)
 
     def forget(self, segment: Segment) -> None:
-        self._let_go((segment, False))
-        self._let_go((segment, True))
-        if (files := self._unsettled.pop(segment, None)) is not None:
+        self._remove((segment, False))
+        self._remove((segment, True))
+        if (files := self._staged.pop(segment, None)) is not None:
             files.discard()
 
-    def _hold(self, key: _Key, size_bytes: int) -> None:
-        self._held[key] = size_bytes
+    def _add(self, key: _Key, size_bytes: int) -> None:
+        self._entry_bytes[key] = size_bytes
         self._used_bytes += size_bytes
-        while self._used_bytes > self._limit_bytes and len(self._held) > 1:
-            self._let_go(next(iter(self._held)))
+        while self._used_bytes > self._limit_bytes and len(self._entry_bytes) > 1:
+            self._remove(next(iter(self._entry_bytes)))
 
-    def _let_go(self, key: _Key) -> None:
-        self._used_bytes -= self._held.pop(key, 0)
+    def _remove(self, key: _Key) -> None:
+        self._used_bytes -= self._entry_bytes.pop(key, 0)
         segment, aborted = key
         if aborted:
             self._aborted.pop(segment, None)

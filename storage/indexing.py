@@ -1,7 +1,4 @@
-"""Which batches of a segment get index entries (FORMAT.md, "Offset index" and "Time index").
-
-One rule for the append path and for every rebuild, so that both write the same files.
-"""
+"""Decides which batches get index entries (FORMAT.md, "Offset index" and "Time index")."""
 
 from tierd.storage.header import NO_TIMESTAMP as NO_TIMESTAMP
 from tierd.storage.index import ENTRY_BYTES as OFFSET_ENTRY_BYTES
@@ -10,7 +7,7 @@ from tierd.storage.timeindex import ENTRY_BYTES as TIME_ENTRY_BYTES
 
 
 class IndexBuilder:
-    """Takes the batches of one segment in order and keeps its indexes."""
+    """Builds a segment's indexes from its batches in order. Appends and rebuilds share it, so they agree."""
 
     __slots__ = ("first_timestamp_ms", "max_offset", "max_timestamp_ms", "offsets", "since_bytes", "times")
 
@@ -18,15 +15,15 @@ class IndexBuilder:
         self.offsets = OffsetEntries(base)
         self.times = TimeEntries(base)
         self.since_bytes = 0
-        """Bytes since the batch that got the last entry, that batch included."""
+        """The bytes since the start of the last indexed batch."""
         self.max_timestamp_ms = NO_TIMESTAMP
         self.max_offset = base
-        """Last offset of the batch that raised the maximum."""
+        """The last offset of the batch that has `max_timestamp_ms`."""
         self.first_timestamp_ms: int | None = None
-        """Largest timestamp of the segment's first batch; rolls by time count from it."""
+        """The max timestamp of the first batch, from which `segment.ms` is measured."""
 
     def note(self, position: int, size_bytes: int, last_offset: int, timestamp_ms: int, interval_bytes: int) -> None:
-        """Take in the batch at *position* whose largest timestamp is *timestamp_ms*."""
+        """Add the batch at *position*, whose max timestamp is *timestamp_ms*."""
         if timestamp_ms > self.max_timestamp_ms:
             self.max_timestamp_ms = timestamp_ms
             self.max_offset = last_offset
@@ -39,18 +36,18 @@ class IndexBuilder:
         self.since_bytes += size_bytes
 
     def note_time(self) -> None:
-        """Enter the running maximum unless it is there; also done when the segment is closed."""
+        """Add a time entry for the current maximum if it has none. Also called when the segment is closed."""
         last = self.times.last
         if self.max_timestamp_ms > (NO_TIMESTAMP if last is None else last[0]):
             self.times.add(self.max_timestamp_ms, self.max_offset)
 
     def full(self, file_bytes: int) -> bool:
-        """Whether one of two files of *file_bytes* has no room for the next entry and a closing time entry."""
-        offset_room = file_bytes // OFFSET_ENTRY_BYTES
-        time_room = file_bytes // TIME_ENTRY_BYTES
-        return len(self.offsets) >= offset_room or len(self.times) >= time_room - 1
+        """Return whether an index file of *file_bytes* is full. One time entry is reserved for closing."""
+        max_offset_entries = file_bytes // OFFSET_ENTRY_BYTES
+        max_time_entries = file_bytes // TIME_ENTRY_BYTES
+        return len(self.offsets) >= max_offset_entries or len(self.times) >= max_time_entries - 1
 
 
 def room_bytes(file_bytes: int, entry_bytes: int) -> int:
-    """Size of a preallocated index file: `segment.index.bytes` rounded down to whole entries."""
+    """Return the size of a preallocated index file: `segment.index.bytes` rounded down to whole entries."""
     return file_bytes - file_bytes % entry_bytes

@@ -1,4 +1,4 @@
-"""What an interrupted run left in a partition directory, put right before it is read (ENGINE.md, "Recovery")."""
+"""Cleans up the temporary, `.cleaned`, `.swap` and `.deleted` files of an interrupted run (ENGINE.md, "Recovery")."""
 
 import logging
 import os
@@ -14,16 +14,16 @@ log = logging.getLogger(__name__)
 
 _INDEXES = (Suffix.INDEX, Suffix.TIME_INDEX, Suffix.TXN_INDEX)
 _NO_FILE = ".no-file"
-"""Added to the name of a folder that stands where a file belongs; nobody reads such a name."""
+"""Appended to the name of a directory that occupies a segment file's name, so that it is ignored."""
 
 
 @dataclass(slots=True)
 class PartitionFiles:
-    """The offsets in the names of a partition's files, by kind."""
+    """The offsets in a partition's file names, by suffix."""
 
     of: dict[Suffix, set[int]] = field(default_factory=lambda: {suffix: set() for suffix in Suffix})
     vanished: set[int] = field(default_factory=set)
-    """Where both indexes lie and name batches, but no log does: it was there. `drop_orphans` removes them."""
+    """The base offsets that have used indexes but no `.log`, which means that it was lost."""
 
     @property
     def logs(self) -> set[int]:
@@ -32,12 +32,12 @@ class PartitionFiles:
 
 def tidy(directory: Path, disk: Disk) -> PartitionFiles:
     """Finish or undo interrupted swaps and deletions, and return the remaining files. Raises OSError."""
-    with os.scandir(directory) as there:
-        entries = list(there)
+    with os.scandir(directory) as listing:
+        entries = list(listing)
     resolved = resolve_files(directory, [entry.name for entry in entries if not entry.is_dir()])
     for entry in entries:
         if entry.is_dir() and parse_segment_file(entry.name) is not None:
-            log.warning("a folder has the name of a segment's file", extra={"folder": entry.path})
+            log.warning("renaming a directory that has the name of a segment file", extra={"folder": entry.path})
             disk.replace(Path(entry.path), directory / f"{entry.name}{_NO_FILE}")
         elif entry.name.endswith(TMP) and not entry.is_dir():
             disk.unlink(directory / entry.name)
@@ -45,13 +45,9 @@ def tidy(directory: Path, disk: Disk) -> PartitionFiles:
 
 
 def drop_orphans(directory: Path, disk: Disk, files: PartitionFiles) -> None:
-    """Indexes without a log go."""
+    """Delete the index files that have no `.log`."""
     for base in set().union(*(files.of[suffix] for suffix in _INDEXES)) - files.logs:
-        _remove_indexes(directory, disk, files, base)
-
-
-def _remove_indexes(directory: Path, disk: Disk, files: PartitionFiles, base: int) -> None:
-    for suffix in _INDEXES:
-        if base in files.of[suffix]:
-            disk.unlink(directory / segment_file(base, suffix))
-            files.of[suffix].discard(base)
+        for suffix in _INDEXES:
+            if base in files.of[suffix]:
+                disk.unlink(directory / segment_file(base, suffix))
+                files.of[suffix].discard(base)

@@ -1,7 +1,7 @@
-"""The contents of messages in formats v0 and v1 (storage/FORMAT.md, "Message formats v0 and v1"). Read-only.
+"""The contents of messages in formats v0 and v1 (FORMAT.md, "Message formats v0 and v1"). Read-only.
 
 A compressed message is a wrapper whose value holds further messages. Its header has only the last offset, so the first
-offset and the record count require decompression. Wrappers are decompressed in bounded pieces.
+offset and the record count require decompression. Wrappers are decompressed in bounded chunks.
 """
 
 import struct

@@ -1,11 +1,9 @@
-"""The leader epochs of a partition and where each begins, kept in memory and in `leader-epoch-checkpoint`.
-
-A pure list with its file beside it: every change that must last is published before the call returns.
-"""
+"""A partition's leader epochs and their start offsets, in memory and in `leader-epoch-checkpoint`."""
 
 import threading
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
+from operator import attrgetter
 from pathlib import Path
 
 from tierd.base.disk import Disk, publish
@@ -16,18 +14,19 @@ from tierd.storage.names import LEADER_EPOCH_CHECKPOINT
 
 
 class Lineage:
-    """Epochs strictly ascending, starts ascending. Loop thread only, but for what `saving` gives."""
+    """Epochs and start offsets ascend. Event loop thread only, except for the function that `saving` returns."""
 
     def __init__(self, directory: Path, disk: Disk, entries: list[EpochEntry]) -> None:
         self._path = directory / LEADER_EPOCH_CHECKPOINT
         self._disk = disk
         self._entries = entries
         self._lock = threading.Lock()
-        self._number = self._written = 0
+        self._version = self._saved_version = 0
 
     @classmethod
     def load(cls, directory: Path, disk: Disk) -> "Lineage | None":
-        """None when the file is missing or does not parse: it is rebuilt from the batches then."""
+        """Read the checkpoint. Return None if it is missing or corrupt; the caller then rebuilds it from the
+        batches."""
         path = directory / LEADER_EPOCH_CHECKPOINT
         try:
             return cls(directory, disk, list(parse_epochs(path.read_bytes(), str(path))))
@@ -35,7 +34,7 @@ class Lineage:
             return None
 
     def rehome(self, directory: Path, disk: Disk) -> None:
-        """The same file lies in *directory* now."""
+        """Switch to the copy of the checkpoint in *directory*."""
         self._path, self._disk = directory / LEADER_EPOCH_CHECKPOINT, disk
 
     @property
@@ -47,21 +46,18 @@ class Lineage:
         return self._entries[-1].epoch if self._entries else None
 
     def enter(self, epoch: int, start: int) -> None:
-        """Begin *epoch* at *start*, durable when this returns; entries at or beyond *start* had no records and go.
-
-        Entering the latest epoch again is fine. Raises EpochRefused for an older one.
-        """
+        """Durably start *epoch* at offset *start*, replacing any epochs without records. Entering the latest epoch
+        again does nothing, and an older one raises EpochRefused."""
         latest = self.latest
         if latest is not None and epoch < latest:
-            raise EpochRefused(f"{self._path}: epoch {epoch} is older than {latest}, which is in the log already")
+            raise EpochRefused(f"{self._path}: leader epoch {epoch} is older than the log's latest epoch {latest}")
         if epoch == latest:
             return
         self.note(epoch, start)
         self.save()
 
     def note(self, epoch: int, start: int) -> None:
-        """Like `enter`, but only in memory: for batches found in the log. An epoch that is known changes nothing, nor
-        does the -1 of message formats v0 and v1."""
+        """Like `enter`, but only in memory. Older epochs and the -1 of message formats v0 and v1 are ignored."""
         if epoch < 0 or (self._entries and epoch <= self._entries[-1].epoch):
             return
         while self._entries and self._entries[-1].start_offset >= start:
@@ -69,70 +65,62 @@ class Lineage:
         self._entries.append(EpochEntry(epoch, start))
 
     def cut_end(self, end: int) -> bool:
-        """Drop epochs that begin beyond *end* (the log was cut there); say whether that changed anything."""
+        """Remove the epochs that start after the log end offset *end*. Return whether anything changed."""
         kept = [entry for entry in self._entries if entry.start_offset <= end]
-        return self._become(kept)
+        return self._set_entries(kept)
 
     def cut_start(self, start: int) -> bool:
-        """Let the lineage begin at *start*: the epoch in force there keeps its number and gets it as its start."""
+        """Remove the epochs before offset *start*, and start the current one there. Return whether anything changed."""
         at = bisect_right([entry.start_offset for entry in self._entries], start) - 1
         if at < 0:
             return False
         kept = [EpochEntry(self._entries[at].epoch, start), *self._entries[at + 1 :]]
-        return self._become(kept)
+        return self._set_entries(kept)
 
     def precede(self, older: Sequence[EpochEntry]) -> bool:
-        """Put those of *older* in front that began before the first one here; say whether that changed anything."""
+        """Prepend the entries of *older* that start before the first known one. Return whether anything changed."""
         if not self._entries:
-            return self._become(list(older))
+            return self._set_entries(list(older))
         first, *others = self._entries
         front = [entry for entry in older if entry.start_offset < first.start_offset]
         if not front or front[-1].epoch > first.epoch:
-            return False  # nothing new, or not of this log's history
-        return self._become([*front, *(others if front[-1].epoch == first.epoch else self._entries)])
+            return False  # nothing is older, or the histories have diverged
+        return self._set_entries([*front, *(others if front[-1].epoch == first.epoch else self._entries)])
 
     def replace(self, entries: list[EpochEntry]) -> None:
         self._entries = entries
 
-    def _become(self, entries: list[EpochEntry]) -> bool:
+    def _set_entries(self, entries: list[EpochEntry]) -> bool:
         changed = entries != self._entries
         self._entries = entries
         return changed
 
     def save(self) -> None:
-        """Durable when this returns. Raises DiskFull, OSError."""
+        """Durably write the checkpoint. Raises DiskFull, OSError."""
         self.saving()()
 
     def saving(self) -> Callable[[], None]:
-        """What `save` does, to be called in any thread: newer entries never give way to these."""
-        self._number += 1
-        number, disk, path, raw = self._number, self._disk, self._path, encode_epochs(self._entries)
+        """Return a function that saves the current entries in any thread, unless newer ones were saved first."""
+        self._version += 1
+        number, disk, path, raw = self._version, self._disk, self._path, encode_epochs(self._entries)
 
         def write() -> None:
             with self._lock:
-                if number > self._written:
+                if number > self._saved_version:
                     publish(disk, path, raw)
-                    self._written = number
+                    self._saved_version = number
 
         return write
 
     def epoch_at(self, offset: int) -> int | None:
-        """The epoch that holds *offset*; None below the first one."""
-        at = bisect_right(self._entries, offset, key=_start)
+        """Return the epoch that contains *offset*, or None if it precedes the first one."""
+        at = bisect_right(self._entries, offset, key=attrgetter("start_offset"))
         return self._entries[at - 1].epoch if at else None
 
     def end_of(self, epoch: int, log_end: int) -> tuple[int, int] | None:
-        """(largest epoch <= *epoch* that is here, offset where it ends); None when all are larger."""
-        at = bisect_right(self._entries, epoch, key=_epoch)
+        """Return the largest epoch <= *epoch* and its end offset, or None if there is none."""
+        at = bisect_right(self._entries, epoch, key=attrgetter("epoch"))
         if not at:
             return None
         end = self._entries[at].start_offset if at < len(self._entries) else log_end
         return self._entries[at - 1].epoch, end
-
-
-def _start(entry: EpochEntry) -> int:
-    return entry.start_offset
-
-
-def _epoch(entry: EpochEntry) -> int:
-    return entry.epoch

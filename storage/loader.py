@@ -1,7 +1,7 @@
-"""Opening one partition directory: what is there becomes a log's state, repaired where an unclean stop demands it.
+"""Loads partition directories at startup, and recovers them after an unclean shutdown.
 
-Clean: only the end of the active segment and the newest snapshot are read. Unclean: segments from the one that holds
-the recovery point on are read again. Everything below is trusted until somebody uses it.
+After a clean shutdown, only the end of the active segment and the newest snapshot are read. Otherwise the segments from
+the recovery point on are scanned. Older segments are validated on first use (`lazy_validation`).
 """
 
 import logging
@@ -44,7 +44,7 @@ _LOG = (Suffix.LOG, Mark.NONE)
 
 @dataclass(slots=True)
 class LoadedLog:
-    """The state of a log as found; Log takes it over."""
+    """The state read from a partition directory, from which a Log is constructed."""
 
     segments: Segments
     producers: Producers
@@ -54,17 +54,16 @@ class LoadedLog:
     log_end: int
     recovery_point: int
     listed: TxnListed
-    """Segments that are known to have a `.txnindex`."""
     cuts: list[Cut] = field(default_factory=list)
     start_known: bool = True
-    """False where log start is in the bucket, perhaps, and nowhere else."""
+    """False if only the bucket may have the log start offset."""
     forgetful: bool = False
-    """No file tells of the producers or epochs of batches below the first local segment."""
+    """Whether the producer state or leader epochs below the first local segment are missing."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Checkpoints:
-    """What the directory's checkpoint files say of one partition."""
+    """One partition's entries in the checkpoint files, and whether the last shutdown was clean."""
 
     clean: bool
     recovery_point: int = 0
@@ -80,9 +79,8 @@ def load_log(
     checkpoints: Checkpoints,
     meter: Meter | None = None,
 ) -> LoadedLog:
-    """Raises OSError, and StartRefused for an unknown message format; damage to files is repaired or set aside, never
-    raised. Any thread: nothing of what the context holds for the loop (open descriptors, indexes in memory) is touched.
-    """
+    """Load one partition. Corrupt files are repaired or quarantined. Safe in any thread, because it does not use the
+    descriptor or index cache. Raises OSError, and StartRefused for an unknown message format."""
     try:
         check_formats(directory, None if checkpoints.clean else checkpoints.recovery_point)
         return _Loader(context, directory, name, topic_id, settings, checkpoints, meter or Meter(directory, 1)).load()
@@ -94,7 +92,7 @@ def load_log(
 
 
 def pending(directory: Path, checkpoints: Checkpoints) -> tuple[int, int]:
-    """(segments, bytes) that an unclean stop makes be read again, as far as names and sizes tell."""
+    """Return the number of segments and bytes to recover, estimated from file names and sizes."""
     if checkpoints.clean:
         return 0, 0
     files = (parse_segment_file(entry.name) for entry in os.scandir(directory))
@@ -119,50 +117,50 @@ class _Loader:
         self._directory = directory
         self._name = name
         self._settings = settings
-        self._given = given
+        self._checkpoints = given
         self._meter = meter
         self._now_ms = context.clock.now_ms()
         self._gaps = context.set_aside.gap_file(name, topic_id)
-        self._listed = context.set_aside.txn_listed(name, topic_id)
+        self._txn_inventory = context.set_aside.txn_listed(name, topic_id)
 
     def load(self) -> LoadedLog:
         files = tidy(self._directory, self._disk)
-        self._note_vanished(files)
+        self._record_missing_segments(files)
         drop_orphans(self._directory, self._disk, files)
         if not files.logs:
-            return self._empty(files)
-        segments = Segments([self._segment(base, files) for base in sorted(files.logs)])
+            return self._create_empty(files)
+        segments = Segments([self._open_segment(base, files) for base in sorted(files.logs)])
         snapshots = Snapshots(self._directory, self._disk, files.of[Suffix.SNAPSHOT])
         lineage = Lineage.load(self._directory, self._disk)
-        log_end = self._open_active(segments.active, files) if self._given.clean else None
+        log_end = self._open_active(segments.active, files) if self._checkpoints.clean else None
         first = len(segments) if log_end is not None else self._first_to_recover(segments)
         for segment in segments.since(0)[:first]:
-            self._miss_txn_index(segment)
+            self._check_txn_index(segment)
         self._rebuild_missing_indexes(segments, files, first)
         rebuilt = lineage is None
         if lineage is None:
-            lineage = self._rebuild_lineage(segments, first)
-        before = lineage.entries
+            lineage = self._rebuild_epochs(segments, first)
+        old_epochs = lineage.entries
         start = segments[first].base if log_end is None else log_end
-        recovery, remembered = self._producers_at(start, segments, snapshots, lineage)
+        recovery, has_snapshot = self._producers_at(start, segments, snapshots, lineage)
         recall(recovery.producers, segments, start)
         reread = log_end is None
         if log_end is None:
             log_end = self._recover(recovery, segments, snapshots, first)
         self._finish_active(segments.active)
         lineage.cut_end(log_end)
-        if rebuilt or lineage.entries != before:
+        if rebuilt or lineage.entries != old_epochs:
             lineage.save()
         snapshots.sweep({segment.base for segment in segments} | {log_end})
         if log_end > segments.first.base and (reread or log_end not in snapshots):
             snapshots.write(log_end, recovery.producers)
-        point = log_end if self._given.clean else min(self._given.recovery_point, log_end)
-        if log_end < self._given.recovery_point:
-            facts = {"partition": str(self._name), "log_end": log_end, "was_durable": self._given.recovery_point}
-            log.error("the log has lost its end; appends continue after the lost offsets", extra=facts)
-            self._gaps.reserve(self._given.recovery_point)
+        recovery_point = log_end if self._checkpoints.clean else min(self._checkpoints.recovery_point, log_end)
+        if log_end < self._checkpoints.recovery_point:
+            fields = {"partition": str(self._name), "log_end": log_end, "was_durable": self._checkpoints.recovery_point}
+            log.error("the log ends below its recovery point; appends continue after the lost offsets", extra=fields)
+            self._gaps.reserve(self._checkpoints.recovery_point)
         log_start = self._log_start(segments.first.base)
-        forgetful = segments.first.base > 0 and (rebuilt or not remembered)
+        forgetful = segments.first.base > 0 and (rebuilt or not has_snapshot)
         return LoadedLog(
             segments,
             recovery.producers,
@@ -170,53 +168,57 @@ class _Loader:
             snapshots,
             log_start,
             log_end,
-            point,
-            self._listed,
+            recovery_point,
+            self._txn_inventory,
             recovery.cuts,
             self._start_known,
             forgetful,
         )
 
-    def _note_vanished(self, files: PartitionFiles) -> None:
-        """A segment whose log alone is gone, from among others, is a loss, unless the one before it holds its range."""
+    def _record_missing_segments(self, files: PartitionFiles) -> None:
+        """Record a gap for each `.log` that is missing between others, unless the preceding one covers it."""
         logs = sorted(files.logs)
         for base in sorted(files.vanished):
-            log.error("the .log of a segment is gone", extra={"partition": str(self._name), "base": base})
+            log.error(
+                "a segment has index files but its .log is missing", extra={"partition": str(self._name), "base": base}
+            )
             at = bisect_right(logs, base)
             if not 0 < at < len(logs):
                 continue
             try:
                 end = end_of(self._directory / segment_file(logs[at - 1], Suffix.LOG), logs[at - 1])
             except CorruptFile:
-                continue  # the loss behind its good part will be noted
+                continue  # validating that segment records the gap
             if end <= base:
                 self._gaps.add((base, logs[at]))
                 self._keep_aborted(files, base, logs[at - 1])
 
-    def _keep_aborted(self, files: PartitionFiles, gone: int, before: int) -> None:
-        """What the index of the segment *gone* names was aborted: its records in older segments stay unseen."""
-        found: list[AbortedEntry] = []
-        for base in (before, gone):
+    def _keep_aborted(self, files: PartitionFiles, lost_base: int, previous_base: int) -> None:
+        """Append the aborts of the lost segment to the preceding one's index, so that their records stay hidden."""
+        merged: list[AbortedEntry] = []
+        for base in (previous_base, lost_base):
             if base in files.of[Suffix.TXN_INDEX]:
                 path = self._directory / segment_file(base, Suffix.TXN_INDEX)
                 try:
                     entries = parse_txn_index(path.read_bytes(), str(path))
                 except CorruptFile:
-                    return  # whatever can be known of it will be made again from the log
-                found += (one for one in entries if not found or one.marker_offset > found[-1].marker_offset)
-        if found and found[-1].marker_offset >= gone:
-            publish(self._disk, self._directory / segment_file(before, Suffix.TXN_INDEX), encode_txn_index(found))
-            files.of[Suffix.TXN_INDEX].add(before)
+                    return  # the index will be rebuilt from the log as far as possible
+                merged += (entry for entry in entries if not merged or entry.marker_offset > merged[-1].marker_offset)
+        if merged and merged[-1].marker_offset >= lost_base:
+            publish(
+                self._disk, self._directory / segment_file(previous_base, Suffix.TXN_INDEX), encode_txn_index(merged)
+            )
+            files.of[Suffix.TXN_INDEX].add(previous_base)
 
     def _first_to_recover(self, segments: Segments) -> int:
-        if self._given.clean:
-            return len(segments) - 1  # its active segment turns out broken: that one is read again
-        first = segments.find(self._given.recovery_point)
+        if self._checkpoints.clean:
+            return len(segments) - 1  # only the active segment was inconsistent
+        first = segments.find(self._checkpoints.recovery_point)
         while first > 0 and not is_sealed(segments[first - 1]):
-            first -= 1  # its batches were on the disk when it was still active, its indexes not yet
+            first -= 1  # its batches were flushed while it was active, but its indexes were not
         return first
 
-    def _segment(self, base: int, files: PartitionFiles) -> Segment:
+    def _open_segment(self, base: int, files: PartitionFiles) -> Segment:
         segment = Segment(self._directory, base, self._context.fds)
         stat = segment.handle.path.stat()
         segment.size_bytes = stat.st_size
@@ -224,18 +226,18 @@ class _Loader:
         segment.has_txn_index = base in files.of[Suffix.TXN_INDEX]
         return segment
 
-    def _miss_txn_index(self, segment: Segment) -> None:
-        """One that is missing, or not what it was, is made again on first use."""
-        if self._listed.misses(segment):
+    def _check_txn_index(self, segment: Segment) -> None:
+        """Schedule a missing or altered transaction index for a rebuild on first use."""
+        if self._txn_inventory.misses(segment):
             if segment.has_txn_index:
                 self._context.set_aside.move(self._name, segment.path(Suffix.TXN_INDEX))
             segment.has_txn_index = True
 
-    def _empty(self, files: PartitionFiles) -> LoadedLog:
-        """No log at all: begin at log start."""
-        start = self._given.log_start or 0
-        if start < self._given.recovery_point:
-            self._gaps.reserve(self._given.recovery_point)
+    def _create_empty(self, files: PartitionFiles) -> LoadedLog:
+        """Create an empty segment at the log start offset, for a directory without segments."""
+        start = self._checkpoints.log_start or 0
+        if start < self._checkpoints.recovery_point:
+            self._gaps.reserve(self._checkpoints.recovery_point)
         segment = Segment(self._directory, start, self._context.fds)
         segment.create_files(
             self._disk,
@@ -246,17 +248,18 @@ class _Loader:
         lineage = Lineage.load(self._directory, self._disk) or Lineage(self._directory, self._disk, [])
         if lineage.cut_end(start):
             lineage.save()
-        found = snapshots.newest(start, self._now_ms, self._name, self._context.set_aside)
-        producers = found[1] if found is not None and found[0] == start else Producers()
+        snapshot = snapshots.newest(start, self._now_ms, self._name, self._context.set_aside)
+        producers = snapshot[1] if snapshot is not None and snapshot[0] == start else Producers()
         snapshots.sweep({start})
         known, segments = self._start_known, Segments([segment])
         return LoadedLog(
-            segments, producers, lineage, snapshots, start, start, start, self._listed, start_known=known
+            segments, producers, lineage, snapshots, start, start, start, self._txn_inventory, start_known=known
         )  # fmt: skip
 
     def _open_active(self, segment: Segment, files: PartitionFiles) -> int | None:
-        """Take the active segment as a clean stop left it; the log end, or None when something does not fit."""
-        if self._listed.misses(segment):
+        """Reopen the active segment after a clean shutdown. Return the log end offset, or None if it is
+        inconsistent."""
+        if self._txn_inventory.misses(segment):
             return None
         try:
             loaded = read_indexes(segment, None)
@@ -282,7 +285,7 @@ class _Loader:
         return end
 
     def _rebuild_missing_indexes(self, segments: Segments, files: PartitionFiles, stop: int) -> None:
-        """Closed segments that are not read again anyway get their index files back: the copier wants them whole."""
+        """Rebuild the missing index files of segments that are not recovered, because an upload needs them."""
         for i in range(min(stop, len(segments) - 1)):
             if not all(segments[i].base in files.of[suffix] for suffix in (Suffix.INDEX, Suffix.TIME_INDEX)):
                 self._meter.expect(1, segments[i].size_bytes)
@@ -290,8 +293,8 @@ class _Loader:
                     segments[i], self._disk, self._settings.index_interval_bytes, self._meter, segments.next_base(i)
                 )
 
-    def _rebuild_lineage(self, segments: Segments, stop: int) -> Lineage:
-        """The epochs of the segments before number *stop*; recovery finds those of the rest."""
+    def _rebuild_epochs(self, segments: Segments, stop: int) -> Lineage:
+        """Rebuild the leader epochs from the first *stop* segments. Recovery adds those of the rest."""
         lineage = Lineage(self._directory, self._disk, [])
 
         def on_batch(_: int, __: int, header: BatchHeader) -> None:
@@ -305,10 +308,10 @@ class _Loader:
     def _producers_at(
         self, start: int, segments: Segments, snapshots: Snapshots, lineage: Lineage
     ) -> tuple[Recovery, bool]:
-        """Producer state of all batches below *start*: the newest good snapshot, and a replay from there; False when
-        there is no snapshot."""
-        found = snapshots.newest(start, self._now_ms, self._name, self._context.set_aside)
-        offset, producers = (segments.first.base, Producers()) if found is None else found
+        """Load the producer state below *start* from the newest valid snapshot and the batches after it. Also return
+        whether there was a snapshot."""
+        snapshot = snapshots.newest(start, self._now_ms, self._name, self._context.set_aside)
+        offset, producers = (segments.first.base, Producers()) if snapshot is None else snapshot
         recovery = Recovery(
             self._name,
             self._disk,
@@ -321,7 +324,7 @@ class _Loader:
             self._gaps.reserve,
         )
         if offset >= start:
-            return recovery, found is not None
+            return recovery, snapshot is not None
         for i, segment in enumerate(segments):
             next_base = segments.next_base(i)
             if segment.base >= start or (next_base is not None and next_base <= offset):
@@ -330,34 +333,34 @@ class _Loader:
                 snapshots.write(segment.base, producers)
             self._meter.expect(1, segment.size_bytes)
             recovery.replay(segment, offset)
-        return recovery, found is not None
+        return recovery, snapshot is not None
 
     def _recover(self, recovery: Recovery, segments: Segments, snapshots: Snapshots, first: int) -> int:
-        """Read segments from number *first* on again; the log end."""
+        """Recover the segments from index *first* on, and return the log end offset."""
         ends: list[int] = []
-        """Of each segment read: the offset after its last good batch."""
-        befores: list[Producers] = []
-        """Of each: the producers where the one before it ends."""
+        """The end offset of each recovered segment."""
+        earlier_states: list[Producers] = []
+        """The producer state at the end of each one's predecessor."""
         closed = first
         for i in range(first, len(segments)):
             segment, next_base = segments[i], segments.next_base(i)
-            befores.append(recovery.producers)
+            earlier_states.append(recovery.producers)
             if segment.base > segments.first.base:
                 if ends and ends[-1] < segment.base:
-                    self._pass_hole(recovery, segments, snapshots, segment.base)
+                    self._resume_after_hole(recovery, segments, snapshots, segment.base)
                 snapshots.write(segment.base, recovery.producers)
             ends.append(recovery.recover(segment, next_base, self._settings.index_interval_bytes))
             while segment.size_bytes and closed < i:
-                closed = self._close(segments, closed)  # none before this one can become the active one again
-        lost = self._lost(recovery, ends, [segment.base for segment in segments.since(first + 1)])
+                closed = self._close(segments, closed)  # no earlier segment can become the active one again
+        lost = self._find_gaps(recovery, ends, [segment.base for segment in segments.since(first + 1)])
         while lost and lost[-1] and not segments.active.size_bytes and not self._gaps.load().is_lost(lost[-1]):
-            # The offsets before this empty segment are missing, and the bucket may have some of them. The log ends
-            # before them until `Log.begin` knows.
+            # The offsets before this empty segment are missing, and the bucket may have some of them. End the log
+            # before them until `Log.begin` has compared it with the bucket.
             self._gaps.reserve(segments.active.base)
             lost.pop()
             ends.pop()
             remove_files(segments.drop_last(), self._disk)
-            recovery.producers = befores.pop()
+            recovery.producers = earlier_states.pop()
             recovery.forget_aborted(segments.active, ends[-1])
         while closed < len(segments) - 1:
             closed = self._close(segments, closed)
@@ -366,17 +369,16 @@ class _Loader:
                 self._gaps.add(gap)
         return ends[-1]
 
-    def _pass_hole(self, recovery: Recovery, segments: Segments, snapshots: Snapshots, base: int) -> None:
-        """Offsets are missing before *base*, and with them, perhaps, ends of transactions: what was open at *base* the
-        snapshot knows that was written there when the segment began."""
-        known = snapshots.at(base, self._now_ms)
-        if known is not None:
-            recall(known, segments, base)
-            recovery.producers = known
+    def _resume_after_hole(self, recovery: Recovery, segments: Segments, snapshots: Snapshots, base: int) -> None:
+        """Continue with the snapshot at *base*, because the missing offsets before it may have ended transactions."""
+        producers = snapshots.at(base, self._now_ms)
+        if producers is not None:
+            recall(producers, segments, base)
+            recovery.producers = producers
 
-    def _lost(self, recovery: Recovery, ends: list[int], bases: list[int]) -> list[Gap | None]:
-        """For each segment but the last, the offsets that are missing behind it. Compaction leaves holes, too, but not
-        only there; what was cut has been noted."""
+    def _find_gaps(self, recovery: Recovery, ends: list[int], bases: list[int]) -> list[Gap | None]:
+        """Return the gap after each segment but the last, or None. In a compacted log, a hole counts as a gap only if a
+        truncation has recorded it."""
         dense = not self._settings.compacted and not recovery.sparse
         noted = self._gaps.load()
         return [
@@ -385,9 +387,9 @@ class _Loader:
         ]
 
     def _close(self, segments: Segments, i: int) -> int:
-        """Let go of what was held of segment *i*; the number of the next one."""
+        """Close segment *i* and return the next index."""
         segments[i].close()
-        segments[i].loaded = None  # nobody has asked for its indexes yet
+        segments[i].loaded = None  # the index cache loads them on first use
         return i + 1
 
     def _finish_active(self, segment: Segment) -> None:
@@ -396,7 +398,7 @@ class _Loader:
             segment.first_append_ms = self._created_ms(segment)
 
     def _created_ms(self, segment: Segment) -> int:
-        """A time at or before the first append: the snapshot at its base was written when the segment was made."""
+        """Return a time at or before the first append. The snapshot at the base offset is written by the roll."""
         for path in (segment.path(Suffix.SNAPSHOT), self._directory / PARTITION_METADATA):
             if path.exists():
                 return min(path.stat().st_mtime_ns // 1_000_000, segment.append_ms)
@@ -404,12 +406,12 @@ class _Loader:
 
     @property
     def _start_known(self) -> bool:
-        return self._given.log_start is not None or not self._settings.remote_storage_enable
+        return self._checkpoints.log_start is not None or not self._settings.remote_storage_enable
 
     def _log_start(self, first_base: int) -> int:
-        """Tiered: where the checkpoint says, 0 when it does not: whoever knows the bucket has to say more. Else never
-        below the first segment that is left."""
-        given = self._given.log_start
+        """Return the checkpointed log start offset, at least *first_base* unless the topic is tiered. A tiered
+        partition without a checkpoint entry starts at 0 until the bucket supplies the offset."""
+        given = self._checkpoints.log_start
         if self._settings.remote_storage_enable:
             return given or 0
         return first_base if given is None else max(given, first_base)

@@ -1,7 +1,7 @@
-"""One partition's local log: appends and rolls, what becomes durable, what leaves.
+"""The local log of one partition: append, read, roll, flush and removal of old segments.
 
-Offsets ascend: log_start <= local_start <= last_stable <= high_watermark <= log_end. The local part begins later than
-the log when older segments are in the bucket only; the high watermark lags where readers see only what is on the disk.
+Invariant: log_start <= local_start <= last_stable <= high_watermark <= log_end. `local_start` is above `log_start` when
+older segments exist only in the bucket. The high watermark lags if the topic exposes only flushed records.
 """
 
 import logging
@@ -43,7 +43,8 @@ _NO_EPOCH = -1
 
 
 class Log:
-    """See the module; `log.Log` is what changes it. `settings` may be assigned at any time and hold from then on."""
+    """Use it only on the event loop; the jobs that it returns for other threads do not touch its state. Assigning
+    `settings` takes effect immediately."""
 
     def __init__(
         self, context: LogContext, name: TopicPartition, topic_id: Uuid, directory: Path, settings: TopicSettings,
@@ -54,48 +55,47 @@ class Log:
         self.topic_id = topic_id
         self.directory = directory
         self._settings = settings
-        self._gated = settings.visible_when_durable
-        self.commits = self._gated or settings.flush_messages is not None
-        """Whether an append may have to wait for the disk."""
+        self._wait_for_flush = settings.visible_when_durable
+        self.commits = self._wait_for_flush or settings.flush_messages is not None
+        """Whether a producer may have to wait for a flush after an append."""
         self._segments = loaded.segments
         self._producers = loaded.producers
-        self._lineage = loaded.lineage
-        self._reader = LogReader(self._segments, context.indexes, self._settle)
-        self._times = TimeLookup(self._segments, context.indexes, self._reader)
-        # A flush of the active segment may have come so far, and the segment closed after it: of that one only batches
-        # are known to be on the disk. Below the first segment when those that lay there went before they were flushed.
+        self._epoch_cache = loaded.lineage
+        self._reader = LogReader(self._segments, context.indexes, self._validate_segment)
+        self._time_lookup = TimeLookup(self._segments, context.indexes, self._reader)
+        # If the recovery point came from a flush of the then active segment, only that segment's batches are known to
+        # be durable. `sealed` is below the first segment if older ones were removed before they were flushed.
         before = max(loaded.recovery_point - 1, 0)
         sealed = min(self._segments[self._segments.find(before)].base, before)
         now_ms = context.clock.monotonic_ms()
-        self._durable = Durability(loaded.recovery_point, sealed, now_ms, directory.parent)
+        self._flush_state = Durability(loaded.recovery_point, sealed, now_ms, directory.parent)
         self._gaps = Gaps(context.set_aside.gap_file(name, topic_id), loaded.log_start, loaded.log_end)
         self.cuts: list[Cut] = loaded.cuts
-        """What recovery took out of it at this start."""
+        """The truncations made by recovery and repairs since startup."""
         self.on_loss: Callable[[], None] | None = None
-        """Told when offsets are found lost after the start, to judge them (`judge_gaps`)."""
+        """Called when a gap is found after startup, so that the owner calls `judge_gaps`."""
         self.forgetful = loaded.forgetful
-        """Producers and epochs of batches that have left the disk are not known; `recall` tells of them."""
-        latest = self._lineage.latest
+        """Whether the producer state or leader epochs below `local_start` are missing; `recall` restores them."""
+        latest = self._epoch_cache.latest
         self.leader_epoch = _NO_EPOCH if latest is None else latest
         self.log_start = loaded.log_start
         self.start_known = loaded.start_known
-        """False: a checkpoint that listed it was lost, and nobody has asked the bucket yet. None lists it meanwhile: a
-        later start would believe that."""
+        """False if the checkpoint entry was lost and the bucket has not been consulted yet. Meanwhile the offset is
+        left out of the checkpoint, because the next startup would trust it."""
         self.log_end = loaded.log_end
         self.local_start = max(self._segments.first.base, self.log_start)
         self.high_watermark = max(self.recovery_point, self.local_start)
-        """Readers see what lies below."""
         self.last_stable = self.local_start
-        self._find_last_stable()
-        self._show()
+        self._update_last_stable()
+        self._update_visible_offsets()
         self._where = str(name)
         self._snapshots = loaded.snapshots
-        self._listed = loaded.listed
+        self._txn_inventory = loaded.listed
         self.compaction = Compaction(self, self._segments, self._snapshots, context, lambda: self._producers)
         self.failed: str | None = None
-        """Why the log takes no more appends, after a write or flush whose outcome is unknown."""
+        """Why appends are rejected after a write or flush with an unknown outcome."""
         self.read_only: str | None = None
-        """Why it is there for reading alone; None: it is not."""
+        """Why the log is read-only, or None if it is writable."""
         self._begun = False
 
     def __repr__(self) -> str:
@@ -103,7 +103,7 @@ class Log:
 
     @property
     def gaps(self) -> tuple[Gap, ...]:
-        """Offsets [start, stop) that a start has found lost between good segments: readers go on behind them."""
+        """The offset ranges that were lost between intact segments. Reads skip them."""
         return self._gaps.within(self.log_start, self.log_end)
 
     @property
@@ -113,42 +113,42 @@ class Log:
     @settings.setter
     def settings(self, settings: TopicSettings) -> None:
         self._settings = settings
-        self._gated = settings.visible_when_durable
-        self.commits = self._gated or settings.flush_messages is not None
-        self._show()
+        self._wait_for_flush = settings.visible_when_durable
+        self.commits = self._wait_for_flush or settings.flush_messages is not None
+        self._update_visible_offsets()
 
     def remote_end(self, offset: int, *, committed: bool) -> int:
-        """A reader at *offset*, below local start, is sent to the bucket up to here."""
+        """Return the offset at which a remote read from *offset*, which is below `local_start`, must stop."""
         return min(self.local_start, self.last_stable) if committed else self.local_start
 
     @property
     def may_lag(self) -> bool:
-        """Whether the partition may go on behind `log_end`, elsewhere."""
+        """Whether another broker may have records of this partition beyond `log_end`."""
         return False
 
     @property
     def recovery_point(self) -> int:
-        """All below it is on the disk."""
-        return self._durable.point
+        """The offset below which all batches are durable."""
+        return self._flush_state.point
 
     @property
     def sealed(self) -> int:
-        """Closed segments below it are on the disk with all their files."""
-        return self._durable.sealed
+        """The offset below which closed segments are durable with their indexes and snapshots."""
+        return self._flush_state.sealed
 
     @property
     def commit_due(self) -> bool:
-        """Whether what has been appended must be flushed now, as far as anybody waits for it. Ask only if `commits`."""
+        """Whether a waiting producer needs a flush now. Meaningful only if `commits` is true."""
         messages = self._settings.flush_messages
-        return self._gated or (messages is not None and self.log_end - self._durable.point >= messages)
+        return self._wait_for_flush or (messages is not None and self.log_end - self._flush_state.point >= messages)
 
-    def _find_last_stable(self) -> None:
+    def _update_last_stable(self) -> None:
         oldest = self._producers.first_open
         self._stable = self.log_end if oldest is None else min(max(oldest[0], self.log_start), self.log_end)
 
-    def _show(self) -> None:
-        """Let readers see all that there is, unless they have to wait for the disk (`flushed`)."""
-        if not self._gated:
+    def _update_visible_offsets(self) -> None:
+        """Advance the high watermark and last stable offset, unless they advance only in `flushed`."""
+        if not self._wait_for_flush:
             self.high_watermark = self.log_end
             self.last_stable = self._stable
         else:
@@ -157,19 +157,18 @@ class Log:
 
     @property
     def epochs(self) -> tuple[EpochEntry, ...]:
-        return self._lineage.entries
+        return self._epoch_cache.entries
 
     def epoch_at(self, offset: int) -> int | None:
-        """The leader epoch that holds *offset*."""
-        return self._lineage.epoch_at(offset)
+        return self._epoch_cache.epoch_at(offset)
 
     def epoch_end(self, epoch: int) -> tuple[int, int] | None:
-        """(largest epoch <= *epoch* in the log, offset where it ends); None when all are larger."""
-        return self._lineage.end_of(epoch, self.log_end)
+        """Return the largest leader epoch <= *epoch* and its end offset, or None if there is none."""
+        return self._epoch_cache.end_of(epoch, self.log_end)
 
     @property
     def largest_producer_id(self) -> int | None:
-        """The largest producer id that the log knows of; ids given out must be above it."""
+        """The largest producer id in the log. Newly allocated ids must be larger."""
         return self._producers.largest_id
 
     @property
@@ -179,12 +178,12 @@ class Log:
 
     @property
     def pinned_by(self) -> str | None:
-        """In words, whose transaction holds back the last stable offset."""
+        """A description of the open transaction that holds back the last stable offset."""
         oldest = self.first_open
         return None if oldest is None else f"producer {oldest[1]} has had a transaction open since offset {oldest[0]}"
 
     def in_transaction(self, producer_id: int, epoch: int) -> bool:
-        """Whether exactly this producer has a transaction open here."""
+        """Return whether the producer has an open transaction here in exactly this epoch."""
         return self._producers.in_transaction(producer_id, epoch)
 
     def knows_producer(self, producer_id: int) -> bool:
@@ -192,61 +191,60 @@ class Log:
 
     @property
     def producers(self) -> list[ProducerEntry]:
-        """What the log remembers of each producer."""
         return self._producers.entries()
 
     @property
     def start_must_be_kept(self) -> bool:
-        """Whether the checkpoint must list log start: in a tiered partition, or where no segment begins there."""
+        """Whether the log start offset must be checkpointed: the topic is tiered, or it is inside a segment."""
         if not self.start_known:
             return False
         return self._settings.remote_storage_enable or self.log_start > self._segments.first.base
 
     @property
     def size_bytes(self) -> int:
-        """Bytes of batches on the local disk."""
+        """The total size of the local segments, without indexes and preallocated space."""
         return sum(segment.size_bytes for segment in self._segments)
 
     def closed(self) -> tuple[SegmentView, ...]:
-        """The closed segments, oldest first."""
+        """Return the closed segments, oldest first."""
         return closed_views(self._segments)
 
     def view(self) -> PartitionView:
-        """The whole state, as the tierer plans with it. Raises OSError."""
+        """Return the complete partition state that the tierer needs for planning. Raises OSError."""
         return partition_view(self, self._segments, self.pinned_by)
 
     # -- reading --
 
     def read(self, offset: int, max_bytes: int, *, committed: bool) -> LogSlice:
-        """Whole batches from the first whose last offset is at or above *offset*; release the slice once sent.
+        """Return complete batches, starting with the one that contains or follows *offset*.
 
-        The first batch comes even above *max_bytes*. Empty at the end of what may be read. Raises OffsetOutOfRange
-        outside [local_start, log_end], Repairing, CorruptFile, OSError.
+        The first batch is returned even if it exceeds *max_bytes*. The slice is empty if nothing is readable yet, and
+        must be released after sending. Raises OffsetOutOfRange, RepairInProgress, CorruptFile, OSError.
         """
         end = self.log_end
         if not self.local_start <= offset <= end:
             raise OffsetOutOfRange(offset, self.local_start, end)
         stop = self.last_stable if committed else self.high_watermark
-        while offset >= self.local_start and not self._is_judged_on(offset):
+        while offset >= self.local_start and not self._is_in_unresolved_gap(offset):
             first, last = self._gaps.pass_by(offset, stop) if self._gaps else (offset, stop)
             try:
                 found = self._reader.read(first, max_bytes, last, end, committed=committed)
-            except SegmentsChanged:  # each segment is settled once
+            except SegmentsChanged:  # happens at most once per segment
                 continue
             if found.length or last == stop:
                 return found
             offset = last  # compaction has removed everything up to the next gap
-        return EMPTY_SLICE  # the bucket has it, the next read goes there
+        return EMPTY_SLICE  # the next read of this offset goes to the bucket
 
-    def _is_judged_on(self, offset: int) -> bool:
-        """Whether it is still to be found out if the bucket has *offset*, which the disk has lost."""
+    def _is_in_unresolved_gap(self, offset: int) -> bool:
+        """Return whether *offset* is in a local gap that has not been compared with the bucket yet."""
         if not self._gaps or self.on_loss is None:
             return False
         return any(start <= offset < stop for start, stop in self._gaps.found)
 
     @property
     def found_gaps(self) -> tuple[Gap, ...]:
-        """Offsets that the disk has lost, of which nobody has said yet whether the bucket has them."""
+        """The local gaps that have not been compared with the bucket yet."""
         return self._gaps.found
 
     @property
@@ -254,16 +252,16 @@ class Log:
         """See `PartitionView.reserved_end`."""
         return self._gaps.reserved_end
 
-    def _settle(self, at: int) -> bool:
-        """Look at closed segment number *at* before its first use; whether all is as it was. Raises Repairing,
-        CorruptFile, DiskFull, OSError."""
-        return settle(self._context, self.name, self._segments, self._gaps, at, self._settled)
+    def _validate_segment(self, at: int) -> bool:
+        """Validate the closed segment with index *at* before its first use; see `validate_closed_segment`."""
+        return settle(self._context, self.name, self._segments, self._gaps, at, self._on_repaired)
 
     def settled(self, base: int) -> bool:
-        """Whether the closed segment at *base* is as its files say; it is put right else. Raises as `_settle`."""
+        """Validate the closed segment at *base*, and return False if that had to repair it. Raises RepairInProgress,
+        CorruptFile, DiskFull, OSError."""
         return self._reader.is_settled(self._segments.find(base))
 
-    def _settled(self, cut: Cut | None, lost: Gap | None) -> None:
+    def _on_repaired(self, cut: Cut | None, lost: Gap | None) -> None:
         if cut is not None:
             self.cuts.append(cut)
         if lost is not None and self.on_loss is not None:
@@ -271,82 +269,81 @@ class Log:
 
     @property
     def repairing(self) -> bool:
-        """Whether a thread puts files of it right."""
+        """Whether a background thread is repairing a segment of this log."""
         return self._context.repairs.busy(self.directory)
 
     @property
     def repairs(self) -> int:
-        """How many repairs have ended, in all of its data directory."""
+        """The number of finished background repairs in the whole data directory."""
         return self._context.repairs.ended
 
     def batches(self, start: int | None = None, stop: int | None = None) -> Iterator[tuple[BatchHeader, bytes]]:
-        """Every local batch that lies in [start, stop), whole, oldest first. Raises CorruptFile, OSError."""
+        """Yield the local batches in offsets [start, stop), oldest first. Raises CorruptFile, OSError."""
         begin = max(self.local_start, start or 0)
         return self._reader.batches(begin, self.log_end if stop is None else min(stop, self.log_end))
 
     def aborted(self, start: int, stop: int) -> tuple[AbortedTxn, ...]:
-        """Aborted transactions that begin below *stop* and end at or above *start*, as far as local indexes know."""
+        """Return the aborted transactions that overlap offsets [start, stop), according to the local indexes."""
         return self._reader.aborted(start, stop)
 
     def by_time(self, timestamp_ms: int, *, committed: bool = False) -> Search[TimestampOffset | None]:
-        """The first local record with a timestamp of at least *timestamp_ms*; None when there is none to be seen."""
+        """Search for the first visible local record whose timestamp is at least *timestamp_ms*."""
         stop = self.last_stable if committed else self.high_watermark
-        return self._found(self._times.first_at(timestamp_ms, self.local_start, stop))
+        return self._with_leader_epoch(self._time_lookup.first_at(timestamp_ms, self.local_start, stop))
 
     def largest_timestamp(self, *, committed: bool = False) -> Search[TimestampOffset | None]:
-        """The earliest local record that has the largest timestamp; None when there is none to be seen."""
+        """Search for the earliest visible local record that has the largest timestamp."""
         stop = self.last_stable if committed else self.high_watermark
-        return self._found(self._times.largest(self.local_start, stop))
+        return self._with_leader_epoch(self._time_lookup.largest(self.local_start, stop))
 
-    def _found(self, search: Search[Found | None]) -> Search[TimestampOffset | None]:
+    def _with_leader_epoch(self, search: Search[Found | None]) -> Search[TimestampOffset | None]:
         record = yield from search
         if record is None:
             return None
-        return TimestampOffset(record[0], record[1], self._lineage.epoch_at(record[0]))
+        return TimestampOffset(record[0], record[1], self._epoch_cache.epoch_at(record[0]))
 
-    # -- beginning a run --
+    # -- startup --
 
     def recall(self, seed: SeedFiles, at: int) -> None:
-        """Let *seed*, which tells of all batches below *at*, stand for what the files have forgotten. Before `begin`;
-        in any thread, while nothing else uses the log. Raises CorruptFile, DiskFull, OSError."""
-        self._producers = recall(self._context, self.name, self._segments, self._snapshots, self._lineage, seed, at)
-        self._find_last_stable()
-        self._show()
+        """Restore lost producer state and leader epochs from *seed*, which covers the batches below *at*. Call it
+        before `begin`, in any thread, with exclusive use of the log. Raises CorruptFile, DiskFull, OSError."""
+        self._producers = recall(self._context, self.name, self._segments, self._snapshots, self._epoch_cache, seed, at)
+        self._update_last_stable()
+        self._update_visible_offsets()
         self.forgetful = False
 
     def judge_gaps(self, start: int, stop: int, asked: Collection[Gap] | None = None) -> tuple[Gap, ...]:
-        """Leave lost offsets within [start, stop), what the bucket has, to the bucket: local start moves behind them.
+        """Compare the gaps in *asked* (default: `found_gaps`) with the remote offset range [start, stop).
 
-        Gives these. What is left is lost for good; all of it only as far as it was *asked* for (None: all that is
-        found). Before `begin`, and at once when more are found (`on_loss`): later the bucket may have what was left of
-        a segment that was cut. Raises DiskFull, OSError.
+        Return the gaps that the bucket covers; `local_start` moves past them. The others are recorded as lost. Call it
+        before `begin` and promptly after `on_loss`, because later the truncated segment itself may have been uploaded.
+        Raises DiskFull, OSError.
         """
         asked = self._gaps.found if asked is None else asked
         within = self._gaps.found_within(start, stop) if start <= self.local_start else ()
         healed = tuple(gap for gap in within if gap in asked)
         if healed and healed[-1][1] > self.local_start:
-            self._keep_start()
-            self._drop_below(healed[-1][1])
+            self._checkpoint_log_start()
+            self._delete_segments_below(healed[-1][1])
         self._gaps.judge(asked, healed)
         return healed
 
     def begin(self, epoch: int, first_append: int, seed: SeedFiles | None = None, *, over: bool = False) -> None:
-        """Enter the leader epoch of this run; needed before the first append, durable when it returns.
+        """Durably enter leader epoch *epoch*. This is required before the first append.
 
-        *first_append* is where the bucket's copy ends: when the disk has fallen behind, the log restarts empty there,
-        with *seed* as its memory; the old local segments are set aside. With *over* also when the disk has more: what
-        it has is another history. Offsets that were assigned and that neither tier has become a gap. Raises
-        EpochRefused, DiskFull, OSError.
+        *first_append* is the remote end offset. If the local log ends below it, or has diverged from the bucket
+        (*over*), its segments are quarantined and it restarts empty there with the state in *seed*. Offsets that were
+        assigned but are in neither tier become a gap. Raises EpochRefused, DiskFull, OSError.
         """
         first_append = max(first_append, self.log_start)
         if over or is_internal(self.name.topic):  # no client keeps positions in an internal topic
             self._gaps.cancel_reserved()
         if over or first_append > self.log_end:
-            self._restart_at(first_append, seed, over=over)
+            self._reset_to(first_append, seed, over=over)
         if self._gaps.reserved_end > self.log_end:
             self._skip_lost_offsets()
-        self._drop_below(self.log_start)  # what a cut has brought back
-        self._lineage.enter(epoch, self.log_end)
+        self._delete_segments_below(self.log_start)  # segments whose deletion a power failure undid
+        self._epoch_cache.enter(epoch, self.log_end)
         self.leader_epoch = epoch
         self._begun = True
 
@@ -357,31 +354,31 @@ class Log:
         log.error("offsets are lost", extra={"partition": self._where, "start": self.log_end, "stop": end})
         self._roll_to(end)
         self.log_end = end
-        self._find_last_stable()
-        self._show()
+        self._update_last_stable()
+        self._update_visible_offsets()
 
-    def _restart_at(self, offset: int, seed: SeedFiles | None, *, over: bool) -> None:
-        beyond = offset == self.log_start > self.log_end  # Kafka deletes all segments then
+    def _reset_to(self, offset: int, seed: SeedFiles | None, *, over: bool) -> None:
+        starts_after_end = offset == self.log_start > self.log_end  # Kafka deletes all segments then
         log.log(
-            logging.WARNING if self.log_end else logging.INFO,  # at 0 there was nothing to begin anew
-            "log start lies beyond the log end: the log begins anew there"
-            if beyond and not over and seed is None
-            else "the log begins anew behind the bucket's",
+            logging.WARNING if self.log_end else logging.INFO,  # an empty log loses nothing
+            "the log start offset is above the log end offset; resetting the local log to it"
+            if starts_after_end and not over and seed is None
+            else "resetting the local log to the remote end offset",
             extra={"partition": self._where, "end": self.log_end, "to": offset},
         )
-        self._keep_start()
-        if over:  # until nothing is left the epochs of this history stay: a start after a crash must find it out again
+        self._checkpoint_log_start()
+        if over:  # Keep the diverged epochs until no segment is left, so that a restart detects the divergence.
             set_aside(self._context, self.name, self._segments, self._snapshots, newest_first=True)
             self.high_watermark = self.last_stable = self.log_start
         if seed is not None:
-            self._producers = memory_of(seed, self._lineage, self._context.clock.now_ms())
+            self._producers = memory_of(seed, self._epoch_cache, self._context.clock.now_ms())
         restart_empty(
             self._context, self.name, self._segments, self._snapshots, self._producers, offset, self._settings
         )
         self.log_end = self.local_start = offset
-        self._durable.restart(offset)
-        self._find_last_stable()
-        self._show()
+        self._flush_state.restart(offset)
+        self._update_last_stable()
+        self._update_visible_offsets()
 
     # -- appending --
 
@@ -394,13 +391,11 @@ class Log:
         in_transaction: bool = False,
         looking: Looking = look_at,
     ) -> Appended:
-        """Write the one batch in *records* (patched in place) at the log end; visible to readers at once, or once it is
-        on the disk where the settings say so.
+        """Append the single batch in *records*, assigning its offset and leader epoch in place.
 
-        *internal* batches come from tierd itself: their sequences mean nothing. *in_transaction*: the batch may belong
-        to a transaction, for its coordinator knows that it writes here. *looking* looks at the records where that is
-        needed. Raises the AppendRefused family, DiskFull, StorageFailed, and what *looking* raises; after any of them
-        nothing of the batch is in the log.
+        *internal* marks a batch from tierd itself, whose sequence numbers are ignored. *in_transaction* means that the
+        coordinator has added this partition to the producer's transaction. *looking* validates the records if needed.
+        Raises AppendRefused, DiskFull, StorageFailed and the errors of *looking*; the batch is then not in the log.
         """
         settings = self._settings
         header = check_batch(records, settings, now_ms, internal=internal, where=self._where, looking=looking)
@@ -409,10 +404,10 @@ class Log:
         elif header.attributes & TRANSACTIONAL and not (in_transaction and header.producer_id >= 0):
             raise TransactionRefused(f"producer {header.producer_id} has no transaction that includes this partition")
         elif header.producer_id >= 0:
-            known = self._producers.check(header)
-            if known is not None:
-                return Appended(known.first_offset, known.last_offset + 1, known.timestamp_ms, True)
-        self._ready(header.size_bytes, internal=internal)
+            duplicate = self._producers.check(header)
+            if duplicate is not None:
+                return Appended(duplicate.first_offset, duplicate.last_offset + 1, duplicate.timestamp_ms, True)
+        self._check_appendable(header.size_bytes, internal=internal)
         batch = records if records.nbytes == header.size_bytes else records[: header.size_bytes]
         log_append_time_ms = stamp(batch, header, settings, now_ms)
         base = self.log_end
@@ -425,10 +420,10 @@ class Log:
         active.note(header, now_ms, settings.index_interval_bytes)
         self.log_end = header.next_offset
         if header.producer_id >= 0:
-            self._learn(header, batch, active, now_ms)
+            self._update_producer_state(header, batch, active, now_ms)
         elif self._producers.first_open is None:
             self._stable = self.log_end
-        if not self._gated:
+        if not self._wait_for_flush:
             self.high_watermark = self.log_end
             self.last_stable = self._stable
         return Appended(base, self.log_end, log_append_time_ms)
@@ -444,11 +439,11 @@ class Log:
         raised: bool = False,
         decided: bool = False,
     ) -> bool:
-        """Append the marker that ends the producer's transaction; False when it is there already.
+        """Append a commit or abort marker. Return False if the log already has it.
 
-        *raised*: the end has raised the epoch, so batches of the old one are refused from now on. *decided*: the only
-        coordinator there is says so; where a later epoch is known, from a tool's marker, that one is taken. Raises
-        ProducerFenced, CoordinatorFenced, DiskFull and StorageFailed.
+        *raised* means that ending the transaction bumped the producer epoch, which fences the old one. *decided* means
+        that the caller is the only coordinator, so a higher coordinator epoch left by an admin tool is adopted. Raises
+        ProducerFenced, CoordinatorFenced, DiskFull, StorageFailed.
         """
         if decided:
             coordinator_epoch = max(coordinator_epoch, self._producers.coordinator_epoch(producer_id))
@@ -465,15 +460,14 @@ class Log:
         self.append(memoryview(bytearray(marker)), now_ms=now_ms, internal=True)
         return True
 
-    def _ready(self, size_bytes: int, *, internal: bool) -> None:
+    def _check_appendable(self, size_bytes: int, *, internal: bool) -> None:
         if self.failed is not None:
             raise StorageFailed(f"{self.failed}; restart to recover from the disk")
         if self.read_only is not None:
             raise ReadOnly(self.read_only)
         if not self._begun:
-            raise StorageFailed(
-                f"{self.directory}: no leader epoch has begun; if the bucket does not answer, that is why"
-            )
+            reason = "the leader epoch is not initialized; check that the bucket is reachable"
+            raise StorageFailed(f"cannot append to {self.directory}: {reason}")
         self._context.reserve.take(size_bytes, internal=internal)
 
     def _write(self, active: Segment, batch: memoryview) -> None:
@@ -483,17 +477,15 @@ class Log:
             self.failed = str(error)
             raise
 
-    def _learn(self, header: BatchHeader, batch: memoryview, active: Segment, now_ms: int) -> None:
+    def _update_producer_state(self, header: BatchHeader, batch: memoryview, active: Segment, now_ms: int) -> None:
         entry = aborted_entry(take_in(self._producers, header, batch, now_ms))
         if entry is not None:
             active.note_aborted(entry)
-        self._find_last_stable()
+        self._update_last_stable()
 
     def roll(self) -> bool:
-        """Close the active segment and open the next; False when it is empty. Readers keep their descriptors.
-
-        Raises DiskFull, OSError: then the old one is still active.
-        """
+        """Start a new segment, or return False if the active one is empty. Readers keep their descriptors. After
+        DiskFull or OSError the old segment is still active."""
         if not self._segments.active.size_bytes:
             return False
         self._roll_to(self.log_end)
@@ -507,14 +499,14 @@ class Log:
         )  # fmt: skip
 
     def maybe_roll(self, now_ms: int) -> bool:
-        """Housekeeping: roll a segment that has been written to for `segment.ms`."""
+        """Roll if the first append to the active segment was more than `segment.ms` ago."""
         first_ms, segment_ms = self._segments.active.first_append_ms, self._settings.roll_ms
         if first_ms is None or segment_ms is None or now_ms - first_ms <= segment_ms:
             return False
         return self.roll()
 
     def roll_if_expired(self, now_ms: int, copied_to: int | None, *, tiered: bool) -> bool:
-        """Housekeeping: roll the active segment if time retention is due for it. Raises DiskFull, OSError."""
+        """Roll if time retention has expired the active segment. Raises DiskFull, OSError."""
         active = self._segments.active
         if not active.size_bytes or self.read_only is not None or not self._begun:
             return False
@@ -529,165 +521,154 @@ class Log:
         return active_has_expired(self.view(), segment, copied_to, tiered=tiered, now_ms=now_ms) and self.roll()
 
     def expire_producers(self, now_ms: int, after_ms: int) -> int:
-        """Housekeeping: forget producers silent for *after_ms* without an open transaction; how many."""
+        """Remove producers without an open transaction that were idle for *after_ms*, and return their number."""
         return self._producers.expire(now_ms, after_ms)
 
     # -- durability --
 
     def unflushed(self, *, active: bool = False) -> FlushJob | None:
-        """What to fsync so that every closed segment (with *active* everything) is durable; None when it is already."""
+        """Return a job that flushes the closed segments (and the *active* one), or None if they are durable."""
         if self.failed is not None:
             return None
-        job = self._durable.job(self._segments, self._context.disk, active_to=self.log_end if active else None)
+        job = self._flush_state.job(self._segments, self._context.disk, active_to=self.log_end if active else None)
         if job is not None and job.upto == self.log_end:
             job.stable = self._stable
-        if job is not None and job.sealed > self._durable.sealed:
-            job.also = self._listed.update(self._segments.closed)
+        if job is not None and job.sealed > self._flush_state.sealed:
+            job.also = self._txn_inventory.update(self._segments.closed)
         return job
 
     def flush_due(self, now_monotonic_ms: int) -> bool:
-        """Whether the settings ask for `unflushed(active=True)`."""
+        """Return whether the topic's flush settings call for `unflushed(active=True)` now."""
         behind = self.log_end - self.recovery_point
-        return flush_due(self._settings, behind, now_monotonic_ms - self._durable.flushed_ms)
+        return flush_due(self._settings, behind, now_monotonic_ms - self._flush_state.flushed_ms)
 
     def flushed(self, job: FlushJob) -> None:
-        """*job* has run: move the recovery point, or take no more appends when it failed.
-
-        One that was put off changes nothing.
-        """
+        """Advance the recovery point after *job* has run, or reject further appends if it failed."""
         if job.directory != self.directory:
-            return  # the log has moved meanwhile, and all of it was durable then
+            return  # the log moved to another data directory, which made all of it durable
         if job.put_off:
             return
         if job.failed:
-            self.failed = "an fsync failed, what is on the disk is unknown"
+            self.failed = "fsync failed, so the state of the log on disk is unknown"
             return
-        self._durable.done(job, self._context.clock.monotonic_ms())
-        if self._gated:
+        self._flush_state.done(job, self._context.clock.monotonic_ms())
+        if self._wait_for_flush:
             self.high_watermark = max(self.high_watermark, min(job.upto, self.log_end))
             if job.stable is not None:
                 self.last_stable = max(self.last_stable, min(job.stable, self.high_watermark))
 
-    # -- what leaves --
+    # -- removing segments --
 
     def move_log_start(self, offset: int) -> int:
-        """Move log start up to *offset*, durable before any file goes, and drop the segments below; log start now."""
+        """Durably advance the log start offset to *offset*, then delete the segments below it. Return it."""
         offset = min(offset, self.log_end)
         if offset > self.log_start:
-            self._remember_below(offset)
-            self._context.persist_start(self.name, offset)  # may find the disk full: then nothing has moved
+            self._flush_snapshot_for(offset)
+            self._context.persist_start(self.name, offset)  # after DiskFull nothing has changed
             self.start_moved(offset)()
         return self.log_start
 
-    def _keep_start(self) -> None:
+    def _checkpoint_log_start(self) -> None:
         if self.start_known:
             self._context.persist_start(self.name, self.log_start)
 
     def memory_below(self, offset: int) -> Callable[[], None] | None:
-        """What must be done before the segments below *offset* go, in any thread: the snapshot that remembers their
-        producers becomes durable, where no flush has seen to that. It raises DiskFull, OSError."""
-        return self._durable.memory_below(self._segments, self._context.disk, offset)
+        """Return a function that makes the producer snapshot durable which replaces the segments below *offset*, or
+        None if it is durable. Run it, in any thread, before removing them. It raises DiskFull, OSError."""
+        return self._flush_state.memory_below(self._segments, self._context.disk, offset)
 
-    def _remember_below(self, offset: int) -> None:
-        remember = self.memory_below(offset)
-        if remember is not None:
-            remember()
+    def _flush_snapshot_for(self, offset: int) -> None:
+        flush_snapshot = self.memory_below(offset)
+        if flush_snapshot is not None:
+            flush_snapshot()
 
     def start_moved(self, offset: int) -> Callable[[], None]:
-        """Log start is *offset*, not below the old one and durable already: drop the closed segments below.
-
-        What it gives writes the epochs that are left, in any thread. Both raise DiskFull, OSError.
-        """
+        """Apply a new log start offset that is already checkpointed, and delete the closed segments below it. Return a
+        function that saves the truncated leader epochs in any thread. Both raise DiskFull, OSError."""
         self.log_start = offset
         self.start_known = True
-        self._drop_below(offset)
-        self._find_last_stable()
-        self._show()
-        return self._lineage.saving() if self._lineage.cut_start(offset) else _nothing
+        self._delete_segments_below(offset)
+        self._update_last_stable()
+        self._update_visible_offsets()
+        return self._epoch_cache.saving() if self._epoch_cache.cut_start(offset) else lambda: None
 
     def evict(self, local_start: int) -> int:
-        """Drop closed segments that end at or below *local_start*; the local start now.
-
-        Log start stays and is durable first. Nothing that is not flushed or that an open transaction holds is dropped.
-        """
-        self._keep_start()
-        self._drop_below(min(local_start, self.recovery_point, self.last_stable))
+        """Delete the closed segments that end at or below *local_start*, and return the new local start offset. The log
+        start offset is checkpointed first. Unflushed segments and those of open transactions are kept."""
+        self._checkpoint_log_start()
+        self._delete_segments_below(min(local_start, self.recovery_point, self.last_stable))
         return self.local_start
 
-    def _drop_below(self, offset: int) -> None:
-        gone = self._segments.below(offset)
-        if gone:
-            self._remember_below(offset)  # usually done before, in a thread
-            self._segments.drop(len(gone))
-            for segment in gone:
+    def _delete_segments_below(self, offset: int) -> None:
+        removed = self._segments.below(offset)
+        if removed:
+            self._flush_snapshot_for(offset)  # usually a thread has already done this
+            self._segments.drop(len(removed))
+            for segment in removed:
                 self._context.indexes.forget(segment)
                 self._snapshots.forget(segment.base)
-            self._context.trash.throw(gone, self._settings.file_delete_delay_ms)
+            self._context.trash.throw(removed, self._settings.file_delete_delay_ms)
         self.local_start = max(self._segments.first.base, self.log_start)
 
     def prepare_close(self) -> FlushJob | None:
-        """Trim the active segment and write the snapshot at the log end; then run the job and call `flushed`."""
+        """Trim the active segment and write a final snapshot. Run the returned job, then call `flushed`."""
         active = self._segments.active
         if self.failed is not None or active.builder is None:
             return None
         active.seal(self._context.disk)
         if self.log_end > self._segments.first.base and self.log_end not in self._snapshots:
             self._snapshots.write(self.log_end, self._producers)
-        job = self._durable.job(self._segments, self._context.disk, active_to=self.log_end, closing=True)
-        also = self._listed.update(self._segments, anew=True)
+        job = self._flush_state.job(self._segments, self._context.disk, active_to=self.log_end, closing=True)
+        save_inventory = self._txn_inventory.update(self._segments, anew=True)
         if job is not None:
-            job.also = also
-        elif also is not None:
-            also()
+            job.also = save_inventory
+        elif save_inventory is not None:
+            save_inventory()
         return job
 
-    # -- another data directory --
+    # -- moving to another data directory --
 
     def active_log(self) -> tuple[str, int]:
-        """Name of the `.log` that grows, and how many of its bytes count."""
+        """Return the file name of the active segment and the number of valid bytes in it."""
         active = self._segments.active
         return active.handle.path.name, active.size_bytes
 
     def settle_files(self) -> None:
-        """Write what the files still lack of what the log knows, for a copy of them. Raises DiskFull, OSError."""
+        """Write the buffered index entries, so that the files can be copied. Raises DiskFull, OSError."""
         self._segments.active.write_indexes(self._context.disk, trim=False)
 
     def rehome(self, context: LogContext, directory: Path) -> None:
-        """Go on with the same files in *directory*, where all of them are durable; slices that are out keep theirs."""
+        """Switch to the durable copy of the files in *directory*. Outstanding slices keep the old files open."""
         for segment in self._segments:
             self._context.indexes.forget(segment)
             segment.rehome(directory, context.fds, context.disk)
         self._snapshots.rehome(directory, context.disk)
-        self._lineage.rehome(directory, context.disk)
+        self._epoch_cache.rehome(directory, context.disk)
         self._context, self.directory = context, directory
-        self._reader = LogReader(self._segments, context.indexes, self._settle)
-        self._times = TimeLookup(self._segments, context.indexes, self._reader)
+        self._reader = LogReader(self._segments, context.indexes, self._validate_segment)
+        self._time_lookup = TimeLookup(self._segments, context.indexes, self._reader)
         self.compaction = self.compaction.rehomed(context)
-        self._durable.rehome(self.log_end, self._segments.active.base)
+        self._flush_state.rehome(self.log_end, self._segments.active.base)
         self.high_watermark, self.last_stable = self.log_end, self._stable
 
     def forget(self) -> None:
-        """It is to be deleted: nothing of it stays in the state directory that only it needs."""
-        self._listed.forget()
+        """Remove the log's transaction index inventory, because the partition is being deleted."""
+        self._txn_inventory.forget()
 
     def close(self) -> None:
-        """Give back the descriptors; slices that are out keep theirs."""
+        """Close the files. Outstanding slices keep their descriptors."""
         for segment in self._segments:
             segment.gone = True
             self._context.indexes.forget(segment)
             segment.handle.drop()
 
 
-def _nothing() -> None:
-    """There are no epochs to write."""
-
-
 def closed_views(segments: Segments) -> tuple[SegmentView, ...]:
-    """The closed segments, oldest first. Raises OSError."""
-    return tuple(_view(segment, next_base) for segment, next_base in segments.ranges())
+    """Return views of the closed segments, oldest first. Raises OSError."""
+    return tuple(_segment_view(segment, next_base) for segment, next_base in segments.ranges())
 
 
-def _view(segment: Segment, next_base: int) -> SegmentView:
+def _segment_view(segment: Segment, next_base: int) -> SegmentView:
     if segment.view is None:
         largest = segment.largest_timestamp()
         segment.view = SegmentView(

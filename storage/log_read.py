@@ -1,7 +1,7 @@
-"""Reading the local log: which bytes answer a fetch (ENGINE.md, "Read"). Loop thread only.
+"""Finds the file ranges that answer a fetch from the local log (ENGINE.md, "Read"). Event loop thread only.
 
-Only batch headers are read here; the records go from the file to the socket. The usual read, one that goes on where
-an earlier one stopped, needs no look at the disk at all.
+Only batch headers are read; the records go from the file to the socket. A sequential read starts at a cached position
+and needs no index search for it.
 """
 
 import os
@@ -26,33 +26,33 @@ assert _HEAD.size == _HEAD_BYTES
 _NO_HEAD = (0, 0, -1, 0)
 _WINDOW_BYTES = 4096
 _MAX_SPANS = 64
-"""A read goes no further than this many segments, so that its descriptors stay few."""
+"""The maximum number of segments in one read, which bounds its file descriptors."""
 
-_Found = TypeVar("_Found")
+_Result = TypeVar("_Result")
 
 Head = tuple[int, int, int, int]
-"""Position, base offset, last offset, size in bytes of a batch. The base offset of a v0 or v1 wrapper is not in its
-header and is given as the last offset; `scan.read_header` finds the real one."""
+"""The position, base offset, last offset and size of a batch. The base offset of a v0 or v1 wrapper is not in its
+header and is given as the last offset; `read_header` finds the real one."""
 
 
 class SegmentsChanged(TierdError):
-    """A segment was not what its name says and has been put right: begin the read again, from the local start on."""
+    """Validation has repaired or removed a segment. The caller must restart the read."""
 
 
 class LogReader:
     """Finds batches in the segments of one partition."""
 
     def __init__(self, segments: Segments, indexes: IndexCache, settle: Callable[[int], bool]) -> None:
-        """*settle* looks at a closed segment, given its number, before its first use; whether all is as it was."""
+        """*settle* validates the closed segment with a given index before first use, and returns False on a repair."""
         self._segments = segments
         self._indexes = indexes
-        self._settle = settle
+        self._validate = settle
 
     def read(self, offset: int, max_bytes: int, stop: int, log_end: int, *, committed: bool) -> LogSlice:
-        """Whole batches below *stop* from the first whose last offset is at or above *offset*.
+        """Return complete batches below *stop*, starting with the one that contains or follows *offset*.
 
-        The first one comes even above *max_bytes*. With *committed* the aborted transactions among them are named.
-        Raises SegmentsChanged, Repairing, CorruptFile, DiskFull, OSError.
+        The first batch is returned even if it exceeds *max_bytes*. With *committed*, the slice lists its aborted
+        transactions. Raises SegmentsChanged, RepairInProgress, CorruptFile, DiskFull, OSError.
         """
         if offset >= stop:
             return EMPTY_SLICE
@@ -62,18 +62,18 @@ class LogReader:
         if start is not None and segment.checked and start + max_bytes < segment.size_bytes:
             next_base = self._segments.next_base(at)
             if stop >= (log_end if next_base is None else next_base):
-                return self._onwards(segment, at, offset, start, max_bytes, log_end, committed=committed)
-        return self._anywhere(offset, max_bytes, stop, log_end, committed=committed)
+                return self._read_sequential(segment, at, offset, start, max_bytes, log_end, committed=committed)
+        return self._read_general(offset, max_bytes, stop, log_end, committed=committed)
 
-    def _onwards(
+    def _read_sequential(
         self, segment: Segment, at: int, offset: int, start: int, max_bytes: int, log_end: int, *, committed: bool
     ) -> LogSlice:
-        """The usual read: from where an earlier one stopped, within one segment all of which may be read."""
+        """The fast path: continue where an earlier read stopped, within one fully readable segment."""
         handle = segment.handle
         fd = handle.acquire()
         try:
-            end = self._cut(segment, fd, start, start + max_bytes, segment.size_bytes, first=True)
-            aborted = self.aborted(offset, self._bound(at, end, log_end)) if committed else ()
+            end = self._find_end(segment, fd, start, start + max_bytes, segment.size_bytes, first=True)
+            aborted = self.aborted(offset, self._offset_bound(at, end, log_end)) if committed else ()
         except BaseException:
             handle.release()
             raise
@@ -81,14 +81,14 @@ class LogReader:
             (tuple.__new__(FileSpan, (fd, start, end - start)),), end - start, aborted, None, handle.release
         )
 
-    def _anywhere(self, offset: int, max_bytes: int, stop: int, log_end: int, *, committed: bool) -> LogSlice:
+    def _read_general(self, offset: int, max_bytes: int, stop: int, log_end: int, *, committed: bool) -> LogSlice:
         handles: list[FileHandle] = []
         try:
             spans, at = self._spans(offset, max_bytes, stop, log_end, handles)
             aborted: tuple[AbortedTxn, ...] = ()
             if committed and spans:
                 last = spans[-1]
-                aborted = self.aborted(offset, self._bound(at, last.position + last.length, log_end))
+                aborted = self.aborted(offset, self._offset_bound(at, last.position + last.length, log_end))
         except BaseException:
             _release(handles)
             raise
@@ -102,7 +102,7 @@ class LogReader:
     def _spans(
         self, offset: int, max_bytes: int, stop: int, log_end: int, handles: list[FileHandle]
     ) -> tuple[list[FileSpan], int]:
-        """Spans with their handles acquired into *handles*, and the number of the segment that the last one is in."""
+        """Return the spans and the index of the last one's segment. Acquired handles are added to *handles*."""
         segments = self._segments
         spans: list[FileSpan] = []
         at = last = segments.find(offset)
@@ -110,15 +110,15 @@ class LogReader:
             segment, next_base = segments[at], segments.next_base(at)
             if not segment.checked and not self._is_ready(at, must=not spans):
                 return spans, last
-            whole = stop >= (log_end if next_base is None else next_base)
+            is_fully_readable = stop >= (log_end if next_base is None else next_base)
             if segment.size_bytes:
                 fd = segment.handle.acquire()
                 handles.append(segment.handle)
                 start = self.locate(segment, fd, offset)
-                end = full = segment.size_bytes if whole else self.locate(segment, fd, stop)
+                end = full = segment.size_bytes if is_fully_readable else self.locate(segment, fd, stop)
                 if end - start > max_bytes:
-                    end = self._cut(segment, fd, start, start + max_bytes, full, first=not spans)
-                elif next_base is None and whole:
+                    end = self._find_end(segment, fd, start, start + max_bytes, full, first=not spans)
+                elif next_base is None and is_fully_readable:
                     segment.hint(stop, end)
                 if end > start:
                     spans.append(FileSpan(fd, start, end - start))
@@ -134,51 +134,49 @@ class LogReader:
             at += 1
 
     def _is_ready(self, at: int, *, must: bool) -> bool:
-        """Whether segment number *at* may be read. False: not yet, and no matter unless it *must* be; else it raises
-        Repairing then, and SegmentsChanged."""
+        """Return whether segment *at* can be read. During a repair, raise RepairInProgress if *must* is set, and
+        otherwise return False. Raises SegmentsChanged."""
         try:
-            settled = self.is_settled(at)
+            unchanged = self.is_settled(at)
         except Repairing:
             if must:
                 raise
             return False
-        if not settled:
-            raise SegmentsChanged(f"{self._segments[at].where} has been put right")
+        if not unchanged:
+            raise SegmentsChanged(f"{self._segments[at].where} was repaired during the read")
         return True
 
     def is_settled(self, at: int) -> bool:
-        """Whether segment number *at* may be used as it is; else the segments have changed."""
-        return self._segments[at].checked or self._segments.next_base(at) is None or self._settle(at)
+        """Validate segment *at* if needed, and return False if that changed the segments."""
+        return self._segments[at].checked or self._segments.next_base(at) is None or self._validate(at)
 
     def locate(self, segment: Segment, fd: int, offset: int) -> int:
-        """Position of the first batch of *segment* whose last offset is at or above *offset*; its size when none is.
-
-        An index entry that does not lead to the batch it names makes the index be rebuilt.
-        """
+        """Return the position of the first batch whose last offset is >= *offset*, or the segment's size if there is
+        none. The index is rebuilt if an entry proves wrong."""
         if offset <= segment.base:
             return 0
         position = segment.hints.get(offset)
         if position is not None:
             return position
-        position = self._mended(segment, lambda entries: _seek(segment, fd, entries, offset))
+        position = self._search_index(segment, lambda entries: _seek(segment, fd, entries, offset))
         segment.hint(offset, position)
         return position
 
-    def _mended(self, segment: Segment, look: Callable[[OffsetEntries], _Found]) -> _Found:
-        """What *look* finds; once more when an entry leads astray, with the index made again. Raises CorruptFile."""
+    def _search_index(self, segment: Segment, search: Callable[[OffsetEntries], _Result]) -> _Result:
+        """Run *search* on the offset index. If an entry is wrong, rebuild the index and retry. Raises CorruptFile."""
         entries = self._entries(segment)
         try:
-            return look(entries)
+            return search(entries)
         except CorruptFile:
             if entries.from_log:
                 raise
-            return look(self._indexes.renew(segment).offsets)
+            return search(self._indexes.renew(segment).offsets)
 
-    def _cut(self, segment: Segment, fd: int, start: int, limit: int, end: int, *, first: bool) -> int:
-        """The last end of a batch at or before *limit*; with *first* after one batch at least."""
+    def _find_end(self, segment: Segment, fd: int, start: int, limit: int, end: int, *, first: bool) -> int:
+        """Return the last batch boundary at or before *limit*. With *first*, include at least one batch."""
         begin = max(start, self._entries(segment).floor_position(limit))
         if begin > start or not first:
-            # What the index leads to nearly always goes beyond the limit: its head alone says so.
+            # The indexed batch almost always crosses the limit, which its header alone confirms.
             head = os.pread(fd, _HEAD_BYTES, begin)
             if len(head) == _HEAD_BYTES:
                 base, length, magic, delta = _HEAD.unpack(head)
@@ -187,7 +185,7 @@ class LogReader:
                     segment.hint(base, begin)
                     return begin
 
-        def look(entries: OffsetEntries) -> int:
+        def search(entries: OffsetEntries) -> int:
             begin = max(start, entries.floor_position(limit))
             for position, base, _, size in heads(fd, begin, end, segment.where):
                 if position + size > limit and not (first and position == start):
@@ -195,25 +193,25 @@ class LogReader:
                     return position
             return end
 
-        return self._mended(segment, look)
+        return self._search_index(segment, search)
 
     def has_time(self, segment: Segment, time: tuple[int, int]) -> bool:
-        """Whether the log says what an entry of the time index does. Raises CorruptFile, OSError."""
+        """Return whether the time index entry *time* matches the log. Raises CorruptFile, OSError."""
         fd = segment.handle.acquire()
         try:
-            return self._mended(segment, lambda entries: has_time(segment, fd, entries, time))
+            return self._search_index(segment, lambda entries: has_time(segment, fd, entries, time))
         finally:
             segment.handle.release()
 
     def _entries(self, segment: Segment) -> OffsetEntries:
         return segment.builder.offsets if segment.builder is not None else self._indexes.of(segment).offsets
 
-    def _bound(self, at: int, end_position: int, log_end: int) -> int:
-        """An offset above all that lies before *end_position* of segment *at*, as near as the index tells."""
+    def _offset_bound(self, at: int, end_position: int, log_end: int) -> int:
+        """Return an upper bound, from the index, for the offsets before *end_position* in segment *at*."""
         segment = self._segments[at]
         fd = segment.handle.acquire()
         try:
-            found = self._mended(segment, lambda entries: _first_from(segment, fd, entries, end_position))
+            found = self._search_index(segment, lambda entries: _first_from(segment, fd, entries, end_position))
         finally:
             segment.handle.release()
         if found is not None:
@@ -222,11 +220,10 @@ class LogReader:
         return log_end if next_base is None else next_base
 
     def aborted(self, start: int, stop: int) -> tuple[AbortedTxn, ...]:
-        """Aborted transactions that begin below *stop* and whose marker is at or above *start*, in marker order.
-        Raises CorruptFile, OSError."""
+        """Return the aborted transactions that overlap [start, stop), in marker order. Raises CorruptFile, OSError."""
         found: list[AbortedTxn] = []
         first = self._segments.find(start)
-        # Of a log with very many segments this is what a read costs: no call for each.
+        # This loop dominates a read of a log with many segments, so it avoids a call per segment.
         for at, segment in enumerate(self._segments.since(first), first):
             if segment.has_txn_index:
                 entries = self._indexes.aborted(segment, self._segments.next_base(at))
@@ -235,7 +232,7 @@ class LogReader:
         return tuple(found)
 
     def batches(self, offset: int, stop: int) -> Iterator[tuple[BatchHeader, bytes]]:
-        """Every batch from *offset* on that begins below *stop*, whole. Raises CorruptFile, OSError."""
+        """Yield the batches from *offset* on that start below *stop*. Raises CorruptFile, OSError."""
         following: int | None = offset
         while following is not None:
             offset, at = following, self._segments.find(following)
@@ -268,7 +265,7 @@ def _seek(segment: Segment, fd: int, entries: OffsetEntries, offset: int) -> int
     expected = entries.relatives[at] + entries.base if at >= 0 else None
     for position, _, last, _ in heads(fd, begin, segment.size_bytes, segment.where):
         if expected is not None and last != expected:
-            raise CorruptFile(segment.where, position, f"the index says {expected} where the batch ends at {last}")
+            raise CorruptFile(segment.where, position, f"the index expects last offset {expected}, found {last}")
         if last >= offset:
             return position
         expected = None
@@ -276,20 +273,20 @@ def _seek(segment: Segment, fd: int, entries: OffsetEntries, offset: int) -> int
 
 
 def _first_from(segment: Segment, fd: int, entries: OffsetEntries, position: int) -> int | None:
-    """Last offset of the first indexed batch from *position* on. Raises CorruptFile when it is not there."""
+    """Return the last offset of the first indexed batch at or after *position*. Raise CorruptFile on a mismatch."""
     found = entries.first_from(position)
     if found is None or entries.from_log:
         return found if found is None else found[0]
     offset, begin = found
     _, _, last, _ = next(heads(fd, begin, segment.size_bytes, segment.where))
     if last != offset:
-        raise CorruptFile(segment.where, begin, f"the index says {offset} where the batch ends at {last}")
+        raise CorruptFile(segment.where, begin, f"the index expects last offset {offset}, found {last}")
     return offset
 
 
 def is_latest(segment: Segment, fd: int, entries: OffsetEntries, time: tuple[int, int] | None) -> bool:
-    """Whether the last entry of the time index, if there is one, names the largest timestamp, as far as the batch that
-    it leads to and those at the segment's end tell. Raises CorruptFile."""
+    """Return whether *time*, the last time index entry, matches its batch and no batch at the end of the segment has a
+    larger timestamp. Raises CorruptFile."""
     if time is None:
         return True
     begin = entries.positions[-1] if len(entries) else 0
@@ -300,7 +297,7 @@ def is_latest(segment: Segment, fd: int, entries: OffsetEntries, time: tuple[int
 
 
 def has_time(segment: Segment, fd: int, entries: OffsetEntries, time: tuple[int, int]) -> bool:
-    """Whether an entry of the time index names a batch's largest timestamp. Raises CorruptFile."""
+    """Return whether the time index entry *time* has the max timestamp of its batch. Raises CorruptFile."""
     timestamp_ms, offset = time
     at = entries.floor_at(offset)
     for position, base, last, _ in heads(
@@ -313,10 +310,8 @@ def has_time(segment: Segment, fd: int, entries: OffsetEntries, time: tuple[int,
 
 
 def heads(fd: int, position: int, end: int, where: str, floor: int | None = None) -> Iterator[Head]:
-    """The batches from *position*, where one must begin, to *end*. Raises CorruptFile.
-
-    If *floor*, an offset at or below the first batch, is given, a batch of a newer format raises UnknownFormat.
-    """
+    """Yield the batches between the batch boundary *position* and *end*. Raises CorruptFile. If *floor*, an offset at
+    or below the first batch, is given, a batch of a newer format raises UnknownFormat."""
     window, start = b"", position
     while position < end:
         at = position - start
@@ -333,7 +328,7 @@ def heads(fd: int, position: int, end: int, where: str, floor: int | None = None
                 raise CorruptFile(where, position, error.reason) from error
             base, magic, delta, size = header.base_offset, header.magic, 0, header.size_bytes
         if position + size > end or delta < 0 or (size < HEADER_BYTES and magic == MAGIC):
-            raise CorruptFile(where, position, f"no batch begins here (magic {magic}, {size} bytes)")
+            raise CorruptFile(where, position, f"invalid batch header (magic {magic}, {size} bytes)")
         yield position, base, base + delta, size
         position += size
 

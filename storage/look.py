@@ -1,7 +1,7 @@
-"""Looking at the records of a batch one by one: what is looked for, what was found, and how much may be done at once.
+"""Record-level validation of a produced batch.
 
-Apart from `validate`, which decides with it, because it may take long: the caller may have it done elsewhere and come
-back with the verdict. Pure; any thread, any process.
+It is separate from `batch_validation` because it can be slow: the caller may run it in another thread or process and
+retry the append with the result. The functions are pure.
 """
 
 from dataclasses import dataclass, replace
@@ -15,32 +15,32 @@ from tierd.storage.records import iter_records
 
 SHORT_RECORDS: Final = 200
 SHORT_BYTES: Final = 64 * 1024
-_SHORT_RECORD_BYTES: Final = 16 * 1024
-"""A compressed record that is larger takes the long way: a few bytes may unpack to very many."""
+_MAX_INLINE_RECORD_BYTES: Final = 16 * 1024
+"""A larger compressed record is not validated inline, because a few bytes can expand enormously."""
 _NO_TIMESTAMP: Final = -1
-_MOST_RECORD_ERRORS: Final = 100
+_MAX_RECORD_ERRORS: Final = 100
 
 
 @dataclass(frozen=True, slots=True)
 class Look:
-    """What must be known of a batch's records."""
+    """The checks to apply to each record of a batch."""
 
     where: str
-    """The partition, for texts."""
+    """The partition name, for error messages."""
     between_ms: tuple[int, ...] = ()
-    """(least, most) that a timestamp may be; empty: the header has shown that all are in range."""
+    """The minimum and maximum allowed timestamp; empty if the header shows that all are in range."""
     decode: bool = False
-    """Whether every record must decode and the offsets must be without gaps."""
+    """Whether the records must decode and have consecutive offsets."""
     keys: bool = False
     """Whether every record must have a key."""
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """What was found; the first of what is wrong decides."""
+    """The violations found in a batch. `check` raises the first kind that is present."""
 
     largest_ms: int | None = None
-    """The largest record timestamp; -1 when no record has any."""
+    """The largest record timestamp, or -1 if no record has one."""
     out_of_range: tuple[RecordError, ...] = ()
     broken: str | None = None
     keyless: int = 0
@@ -57,75 +57,77 @@ class Verdict:
 
 
 class Looking(Protocol):
-    """Gives the verdict on a batch, or raises LongLook."""
+    """Validates the records of a batch, or raises ValidationDeferred."""
 
     def __call__(self, batch: memoryview, header: BatchHeader, look: Look, /) -> Verdict: ...
 
 
 class LongLook(TierdError):
-    """The records are too many to be looked at here; nothing has happened yet. Come back with the verdict."""
+    """The batch is too large to validate inline. Nothing was written; validate it elsewhere and retry."""
 
     def __init__(self, look: Look) -> None:
-        super().__init__(f"{look.where}: a batch whose records take long to look at")
+        super().__init__(f"{look.where}: the batch is too large to validate on the event loop")
         self.look = look
 
 
 def look_at(batch: memoryview, header: BatchHeader, look: Look) -> Verdict:
-    """Look at all records, however long it takes."""
+    """Validate all records, however long that takes."""
     try:
-        return _look(batch, header, look, LIMIT_BYTES)
+        return _validate(batch, header, look, LIMIT_BYTES)
     except CorruptFile as error:
-        return Verdict(broken=f"its records do not decode: {error.reason}")
+        return Verdict(broken=f"the records of the batch cannot be decoded: {error.reason}")
 
 
 def look_briefly(batch: memoryview, header: BatchHeader, look: Look) -> Verdict:
-    """The same where it takes a millisecond or two. Raises LongLook."""
+    """Validate the records if that takes only a millisecond or two. Otherwise raise ValidationDeferred."""
     if header.count > SHORT_RECORDS or header.size_bytes > SHORT_BYTES:
         raise LongLook(look)
     if header.codec == Codec.NONE:
         return look_at(batch, header, look)
     try:
-        return _look(batch, header, look, _SHORT_RECORD_BYTES)
+        return _validate(batch, header, look, _MAX_INLINE_RECORD_BYTES)
     except CorruptFile as error:
-        raise LongLook(look) from error  # perhaps only because a record is large
+        raise LongLook(look) from error  # the cause may be just a large record
 
 
 def look_at_bytes(batch: memoryview, look: Look) -> Verdict:
-    """As `look_at`, of a batch whose header was found good before."""
+    """Like `validate_records`, for a batch whose header has already been validated."""
     return look_at(batch, parse_header(batch), look)
 
 
-def _look(batch: memoryview, header: BatchHeader, look: Look, limit_bytes: int) -> Verdict:
-    least, most = look.between_ms or (0, 0)
-    late: list[RecordError] = []
+def _validate(batch: memoryview, header: BatchHeader, checks: Look, limit_bytes: int) -> Verdict:
+    min_ms, max_ms = checks.between_ms or (0, 0)
+    out_of_range: list[RecordError] = []
     keyless: list[int] = []
     largest = _NO_TIMESTAMP
     if header.log_append_time:  # only the broker may set this bit, which would hide the record timestamps
         header = replace(header, attributes=header.attributes & ~LOG_APPEND_TIME)
-    for i, record in enumerate(iter_records(batch, header, look.where, limit_bytes=limit_bytes)):
+    for i, record in enumerate(iter_records(batch, header, checks.where, limit_bytes=limit_bytes)):
         time_ms = record.timestamp_ms
         if time_ms > largest:
             largest = time_ms
-        if look.between_ms and time_ms != _NO_TIMESTAMP and not least <= time_ms <= most:
-            late.append(_out_of_range(i, time_ms, least, most))
-            if len(late) == _MOST_RECORD_ERRORS:
+        if checks.between_ms and time_ms != _NO_TIMESTAMP and not min_ms <= time_ms <= max_ms:
+            out_of_range.append(_out_of_range(i, time_ms, min_ms, max_ms))
+            if len(out_of_range) == _MAX_RECORD_ERRORS:
                 break
-        if look.decode:
+        if checks.decode:
             if record.offset != header.base_offset + i:
                 delta = record.offset - header.base_offset
-                return Verdict(out_of_range=tuple(late), broken=f"record {i} of the batch has offset delta {delta}")
-            if record.key is None and look.keys:
+                return Verdict(
+                    out_of_range=tuple(out_of_range), broken=f"record {i} of the batch has offset delta {delta}"
+                )
+            if record.key is None and checks.keys:
                 keyless.append(i)
-    text = f"Compacted topic cannot accept message without key in topic partition {look.where}"
-    shown = tuple([RecordError(i, text) for i in keyless[:_MOST_RECORD_ERRORS]])
-    return Verdict(largest, tuple(late), None, len(keyless), shown)
+    text = f"Compacted topic cannot accept message without key in topic partition {checks.where}"
+    keyless_errors = tuple([RecordError(i, text) for i in keyless[:_MAX_RECORD_ERRORS]])
+    return Verdict(largest, tuple(out_of_range), None, len(keyless), keyless_errors)
 
 
-def _out_of_range(i: int, timestamp_ms: int, least: int, most: int) -> RecordError:
+def _out_of_range(i: int, timestamp_ms: int, min_ms: int, max_ms: int) -> RecordError:
     return RecordError(
         i,
         f"Timestamp {timestamp_ms} of message with offset {i} is out of range. "
-        f"The timestamp should be within [{least}, {most}]",
+        f"The timestamp should be within [{min_ms}, {max_ms}]",
     )
 
 

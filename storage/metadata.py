@@ -1,8 +1,5 @@
-"""The small files that say whose a directory is (storage/FORMAT.md, "Metadata files").
-
-`partition.metadata` ties a partition directory to a topic id, `meta.properties` a data directory to a node and
-a cluster, `.kafka_cleanshutdown` says that nothing needs recovery.
-"""
+"""Encodes and decodes `partition.metadata` (topic id), `meta.properties` (node, cluster and directory ids) and the
+clean shutdown marker `.kafka_cleanshutdown` (FORMAT.md, "Metadata files")."""
 
 import json
 import re
@@ -21,7 +18,7 @@ _NODE_KEYS = {ZOOKEEPER_VERSION: "broker.id", KRAFT_VERSION: "node.id"}
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MetaProperties:
-    """The owner of a data directory; a part that an older Kafka did not write is None."""
+    """The ids in `meta.properties`. An id that an older Kafka did not write is None."""
 
     node_id: int | None
     cluster_id: str | None
@@ -31,11 +28,11 @@ class MetaProperties:
 
 
 def parse_partition_metadata(raw: bytes, where: str = "") -> Uuid:
-    """The topic id. Raises CorruptFile."""
-    found = _PARTITION.fullmatch(raw)
-    if not found:
-        raise CorruptFile(where, 0, "it needs the lines 'version: 0' and 'topic_id: <22 characters>'")
-    return Uuid.parse(found[1].decode())
+    """Return the topic id. Raises CorruptFile."""
+    match = _PARTITION.fullmatch(raw)
+    if not match:
+        raise CorruptFile(where, 0, "expected the lines 'version: 0' and 'topic_id: <22 characters>'")
+    return Uuid.parse(match[1].decode())
 
 
 def encode_partition_metadata(topic_id: Uuid) -> bytes:
@@ -43,7 +40,7 @@ def encode_partition_metadata(topic_id: Uuid) -> bytes:
 
 
 def parse_meta_properties(raw: bytes, where: str = "") -> MetaProperties:
-    """Raises CorruptFile for another version or values of the wrong form."""
+    """Raise CorruptFile for an unsupported version or a malformed value."""
     values = parse_properties(raw.decode("latin-1"))  # the encoding of Java's Properties.load
     text = values.get("version", "0" if "broker.id" in values else "").strip()
     if text not in ("0", "1"):
@@ -65,7 +62,7 @@ def parse_meta_properties(raw: bytes, where: str = "") -> MetaProperties:
 
 
 def encode_meta_properties(meta: MetaProperties, written: str) -> bytes:
-    """*written* is the date line, which Kafka puts there for people."""
+    """*written* is the date for the comment line that Kafka puts in the file."""
     values = {
         _NODE_KEYS[meta.version]: None if meta.node_id is None else str(meta.node_id),
         "directory.id": None if meta.directory_id is None else str(meta.directory_id),
@@ -76,14 +73,14 @@ def encode_meta_properties(meta: MetaProperties, written: str) -> bytes:
 
 
 def parse_clean_shutdown(raw: bytes, where: str = "") -> int | None:
-    """The broker epoch of the node that stopped cleanly; None when it is not told (Kafka before 3.8: an empty file)."""
+    """Return the broker epoch, or None for the empty file that Kafka before 3.8 writes."""
     if not raw.strip():
         return None
     try:
         value = json.loads(raw)
         return int(value["brokerEpoch"])
     except (ValueError, KeyError, TypeError, RecursionError) as error:
-        raise CorruptFile(where, 0, f"no JSON with a brokerEpoch: {error}") from error
+        raise CorruptFile(where, 0, f"expected JSON with a brokerEpoch: {error}") from error
 
 
 def encode_clean_shutdown(broker_epoch: int) -> bytes:

@@ -1,7 +1,5 @@
-"""Every name under a data directory, made and parsed here and nowhere else (storage/FORMAT.md, "Names").
-
-Kafka refuses to start on a folder it does not know, so nothing but these names is ever made there.
-"""
+"""Builds and parses all file and directory names in a data directory (FORMAT.md, "Names"). Kafka refuses to start if it
+finds an unknown directory, so tierd creates no other names there."""
 
 import re
 from dataclasses import dataclass
@@ -26,17 +24,17 @@ LEADER_EPOCH_CHECKPOINT = "leader-epoch-checkpoint"
 PARTITION_METADATA = "partition.metadata"
 
 TMP = ".tmp"
-"""Half-written file on its way to its name (tierd.base.disk.publish); swept at start."""
+"""The suffix of a file that is being written (`tierd.base.disk.publish`). Startup deletes such files."""
 
 MAX_OFFSET = 2**63 - 1
-_NAME_MOST = 255
+_MAX_NAME_BYTES = 255
 _TOPIC = re.compile(r"[a-zA-Z0-9._-]{1,249}")
 _SEGMENT_FILE = re.compile(r"(\d{20})(\.[a-z]+)(\.deleted|\.cleaned|\.swap)?")
 _MARKED_DIRECTORY = re.compile(r"(\S+)-(\d+)\.([0-9a-f]{32})-(delete|future|stray)")
 
 
 class Suffix(StrEnum):
-    """The files of a segment, each named by an offset: the segment's base, or for a snapshot the one it is for."""
+    """The files of a segment. Each is named after the segment's base offset; a snapshot after the offset it is for."""
 
     LOG = ".log"
     INDEX = ".index"
@@ -46,7 +44,7 @@ class Suffix(StrEnum):
 
 
 class Mark(StrEnum):
-    """A second suffix: the file is on its way out, or (compaction) on its way in."""
+    """A second suffix for a file that is pending deletion or is being installed by compaction."""
 
     NONE = ""
     DELETED = ".deleted"
@@ -55,7 +53,7 @@ class Mark(StrEnum):
 
 
 class DirectoryMark(StrEnum):
-    """Why a partition directory is not served under its plain name."""
+    """The suffix of a partition directory that is not served."""
 
     DELETE = "delete"
     FUTURE = "future"
@@ -72,7 +70,7 @@ class SegmentFile:
 @dataclass(frozen=True, slots=True)
 class MarkedDirectory:
     topic: str
-    """Cut short when the whole name would pass 255 bytes."""
+    """Truncated if the directory name would exceed 255 bytes."""
     partition: int
     id: str
     mark: DirectoryMark
@@ -80,11 +78,11 @@ class MarkedDirectory:
 
 _SUFFIXES = {str(suffix): suffix for suffix in Suffix}
 _MARKS = {str(mark): mark for mark in Mark}
-"""A start looks at every name: looking an enumeration's member up by its value takes ten times as long."""
+"""Startup parses every file name, and a dict lookup is ten times as fast as an enum lookup by value."""
 
 
 def segment_file(offset: int, suffix: Suffix, mark: Mark = Mark.NONE) -> str:
-    """`00000000000000000050.log`, `00000000000000000050.index.deleted`, ..."""
+    """Return a name such as `00000000000000000050.log` or `00000000000000000050.index.deleted`."""
     return f"{offset:020d}{suffix}{mark}"
 
 
@@ -109,18 +107,18 @@ def snapshot_file(offset: int) -> str:
 
 
 def parse_segment_file(name: str) -> SegmentFile | None:
-    """None when *name* is none of ours (another file of the partition, or a foreign one)."""
-    found = _SEGMENT_FILE.fullmatch(name)
-    if not found or not name.isascii():
+    """Return None if *name* is not the name of a segment file or snapshot."""
+    match = _SEGMENT_FILE.fullmatch(name)
+    if not match or not name.isascii():
         return None
-    offset, suffix = int(found[1]), _SUFFIXES.get(found[2])
+    offset, suffix = int(match[1]), _SUFFIXES.get(match[2])
     if suffix is None or offset > MAX_OFFSET:
         return None
-    return SegmentFile(offset, suffix, _MARKS[found[3] or ""])
+    return SegmentFile(offset, suffix, _MARKS[match[3] or ""])
 
 
 def is_topic(name: str) -> bool:
-    """Whether Kafka allows a topic of this name (and so a directory for it)."""
+    """Return whether *name* is a valid Kafka topic name."""
     return _TOPIC.fullmatch(name) is not None and name not in (".", "..")
 
 
@@ -129,7 +127,7 @@ def partition_directory(tp: TopicPartition) -> str:
 
 
 def parse_partition_directory(name: str) -> TopicPartition | None:
-    """None when *name* is no plain partition directory (marked ones have a parser of their own)."""
+    """Return None unless *name* has the form `<topic>-<partition>`. See also `parse_marked_directory`."""
     topic, dash, number = name.rpartition("-")
     if not dash or not is_topic(topic) or not re.fullmatch("0|[1-9][0-9]{0,9}", number):
         return None
@@ -137,13 +135,13 @@ def parse_partition_directory(name: str) -> TopicPartition | None:
 
 
 def marked_directory(tp: TopicPartition, id: UUID, mark: DirectoryMark) -> str:
-    """`<topic>-<partition>.<32 hex>-delete` and the like; *id* makes it unique."""
+    """Return a name such as `<topic>-<partition>.<32 hex>-delete`, which *id* makes unique."""
     end = f"-{tp.partition}.{id.hex}-{mark}"
-    return tp.topic[: _NAME_MOST - len(end)] + end
+    return tp.topic[: _MAX_NAME_BYTES - len(end)] + end
 
 
 def parse_marked_directory(name: str) -> MarkedDirectory | None:
-    found = _MARKED_DIRECTORY.fullmatch(name)
-    if not found or not is_topic(found[1]):
+    match = _MARKED_DIRECTORY.fullmatch(name)
+    if not match or not is_topic(match[1]):
         return None
-    return MarkedDirectory(found[1], int(found[2]), found[3], DirectoryMark(found[4]))
+    return MarkedDirectory(match[1], int(match[2]), match[3], DirectoryMark(match[4]))

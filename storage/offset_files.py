@@ -1,7 +1,7 @@
-"""The checkpoint files of a data directory: read at start, written as a whole and only when they change.
+"""Reads and writes the offset checkpoints of a data directory, including the log start offsets.
 
-Contents are made on the loop, publishing them (two fsyncs) may happen in a thread; a newer content never gives way to
-an older one that was on its way.
+Contents are captured on the event loop and may be written in a thread, which takes two fsyncs. A file is written only
+if it has changed, and older contents never overwrite newer ones.
 """
 
 import logging
@@ -18,36 +18,36 @@ log = logging.getLogger(__name__)
 
 
 class OffsetFiles:
-    """Reads and writes `<name>-offset-checkpoint` files of one directory."""
+    """The `*-offset-checkpoint` files of one data directory."""
 
     def __init__(self, directory: Path, disk: Disk) -> None:
         self._directory = directory
         self._disk = disk
         self._lock = threading.Lock()
-        self._number = 0
+        self._version = 0
         self._written: dict[str, tuple[int, bytes]] = {}
 
     def read(self, name: str) -> dict[TopicPartition, int]:
-        """Empty when the file is missing or broken: everybody then takes the careful value."""
+        """Return the offsets, or none if the file is missing or corrupt; callers then use conservative defaults."""
         path = self._directory / name
         try:
-            found = read_checkpoint(path)
+            offsets = read_checkpoint(path)
         except CorruptFile as error:
-            log.warning("checkpoint is not readable, going on without", extra={"file": name, "reason": str(error)})
+            log.warning("ignoring a corrupt checkpoint file", extra={"file": name, "reason": str(error)})
             return {}
-        if found is None:
+        if offsets is None:
             return {}
-        self._written[name] = (0, encode_checkpoint(found) if found else b"")
-        return found
+        self._written[name] = (0, encode_checkpoint(offsets) if offsets else b"")
+        return offsets
 
     def known(self, name: str) -> bool:
-        """Whether a good file of this name was read or written."""
+        """Return whether the file was successfully read or written."""
         return name in self._written
 
     def prepare(self, name: str, offsets: Mapping[TopicPartition, int]) -> "PreparedFile":
-        """Fix the content now; `write` it in any thread."""
-        self._number += 1
-        return PreparedFile(self, name, self._number, encode_checkpoint(offsets))
+        """Capture the file's new contents. The result can be written in any thread."""
+        self._version += 1
+        return PreparedFile(self, name, self._version, encode_checkpoint(offsets))
 
     def write(self, name: str, number: int, raw: bytes) -> None:
         with self._lock:
@@ -59,10 +59,7 @@ class OffsetFiles:
             self._written[name] = (number, raw)
 
     def strike(self, name: str, partition: TopicPartition) -> None:
-        """Let the file say nothing of *partition*, durable when this returns; at once when it does not. Any thread.
-
-        Raises DiskFull, OSError.
-        """
+        """Durably remove the entry of *partition*, if it has one. Safe in any thread. Raises DiskFull, OSError."""
         with self._lock:
             last_number, last_raw = self._written.get(name, (0, b""))
             if f"\n{partition.topic} {partition.partition} ".encode() not in last_raw:
@@ -75,14 +72,14 @@ class OffsetFiles:
 
 
 class PreparedFile:
-    """The content of one checkpoint file at one moment."""
+    """The captured contents of one checkpoint file."""
 
     def __init__(self, files: OffsetFiles, name: str, number: int, raw: bytes) -> None:
         self._files = files
         self._name = name
-        self._number = number
+        self._version = number
         self._raw = raw
 
     def write(self) -> None:
-        """Durable when it returns. Raises DiskFull, OSError."""
-        self._files.write(self._name, self._number, self._raw)
+        """Durably write the file. Raises DiskFull, OSError."""
+        self._files.write(self._name, self._version, self._raw)

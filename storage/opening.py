@@ -1,4 +1,4 @@
-"""Opening the logs of one directory side by side: CRC sums and waiting for the disk leave the interpreter free."""
+"""Loads the logs of a data directory in parallel."""
 
 from collections.abc import Sequence
 from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
@@ -16,7 +16,7 @@ THREADS = 4
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Found:
-    """A partition directory and all that must be known to open it."""
+    """A partition directory and the inputs needed to load it."""
 
     name: TopicPartition
     topic_id: Uuid
@@ -26,21 +26,24 @@ class Found:
 
 
 def open_logs(context: LogContext, found: Sequence[Found], meter: Meter) -> list[LoadedLog]:
-    """One for each of *found*. The first error ends all: what is under way stops soon, and then it is raised."""
-    for one in found:
-        meter.expect(*pending(one.directory, one.given))
+    """Load the partitions in parallel; CRC checks and disk reads release the GIL. The first error cancels the other
+    loads and is raised."""
+    for partition in found:
+        meter.expect(*pending(partition.directory, partition.given))
     meter.begin()
 
-    def load(one: Found) -> LoadedLog:
-        loaded = load_log(context, one.directory, one.name, one.topic_id, one.settings, one.given, meter)
+    def load(partition: Found) -> LoadedLog:
+        loaded = load_log(
+            context, partition.directory, partition.name, partition.topic_id, partition.settings, partition.given, meter
+        )
         meter.log_done()
         return loaded
 
     with ThreadPoolExecutor(THREADS, thread_name_prefix="open") as threads:
-        waiting = [threads.submit(load, one) for one in found]
-        done, _ = wait(waiting, return_when=FIRST_EXCEPTION)
+        futures = [threads.submit(load, partition) for partition in found]
+        done, _ = wait(futures, return_when=FIRST_EXCEPTION)
         if any(future.exception() for future in done):
             meter.stop()
             threads.shutdown(wait=False, cancel_futures=True)
-    first = [future for future in done if future.exception()]
-    return [future.result() for future in first or waiting]
+    failed = [future for future in done if future.exception()]
+    return [future.result() for future in failed or futures]

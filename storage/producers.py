@@ -1,7 +1,7 @@
-"""What a partition remembers of each producer: duplicates, gaps, fencing, open transactions (ENGINE.md, "Append").
+"""Per-partition producer state: duplicate detection, sequence checks, fencing and open transactions.
 
-Pure state: batches in, verdicts out. `check` decides about a batch before it is written, `update` takes in one that
-is; recovery calls only `update`, since what is in the log was accepted once.
+There is no I/O here. `check` validates a batch before it is written, and `update` records it afterwards. Recovery calls
+only `update`, because the batches in the log were validated when they were appended.
 """
 
 from collections import deque
@@ -14,13 +14,13 @@ from tierd.storage.errors import CoordinatorFenced, InTransaction, OutOfOrderSeq
 from tierd.storage.snapshot import ProducerEntry
 
 REMEMBERED_BATCHES = 5
-"""Duplicates of this many batches are recognised; a client may have as many requests in flight."""
+"""The number of batches per producer kept for duplicate detection: a client's maximum of in-flight requests."""
 _SEQUENCES = 2**31
 
 
 @dataclass(slots=True)
 class WrittenBatch:
-    """One batch of a producer that is in the log."""
+    """The sequence numbers and offsets of an appended batch."""
 
     first_sequence: int
     last_sequence: int
@@ -42,7 +42,7 @@ class CompletedTxn:
     marker_offset: int
     aborted: bool
     last_stable: int
-    """Last stable offset after the marker."""
+    """The last stable offset after the marker."""
 
 
 class Producer:
@@ -58,7 +58,7 @@ class Producer:
         self.coordinator_epoch: int | None = None
         self.txn_first_offset: int | None = None
         self.seen_ms = 0
-        """Wall clock when it was last heard of; record times may be of any age."""
+        """The wall clock time of its last activity. Record timestamps are not used, because they may be old."""
 
     def enter_epoch(self, epoch: int) -> None:
         if epoch != self.epoch:
@@ -90,12 +90,12 @@ class Producer:
 
 
 class Producers:
-    """All producers of one partition. Loop thread only."""
+    """The state of all producers of one partition. Event loop thread only."""
 
     def __init__(self) -> None:
         self._producers: dict[int, Producer] = {}
         self._open: dict[int, int] = {}
-        """Producer id -> first offset of its open transaction; offsets ascend, for transactions begin in log order."""
+        """The first offset of each producer's open transaction. Insertion order is offset order."""
 
     def __len__(self) -> int:
         return len(self._producers)
@@ -116,31 +116,29 @@ class Producers:
         return max(self._producers, default=None)
 
     def check(self, header: BatchHeader) -> WrittenBatch | None:
-        """The batch that *header* repeats, or None when it is new and may be written.
-
-        Raises ProducerFenced, OutOfOrderSequence and InTransaction.
-        """
+        """Return the stored batch if *header* is a duplicate, or None if it is new and may be appended. Raises
+        ProducerFenced, OutOfOrderSequence, InTransaction."""
         producer = self._producers.get(header.producer_id)
         if producer is None:
-            return None  # its state may have expired: any first sequence is taken
+            return None  # its state may have expired, so any sequence number is accepted
         first = header.base_sequence
         duplicate = None
         _check_epoch(producer, header.producer_epoch)
         if header.producer_epoch > producer.epoch:
             if first != 0:
                 raise OutOfOrderSequence(
-                    f"producer {header.producer_id} begins epoch {header.producer_epoch} at sequence {first}, not 0"
+                    f"producer {header.producer_id} started epoch {header.producer_epoch} at sequence {first}, not 0"
                 )
         else:
             duplicate = producer.find(first, last_sequence(header))
             if duplicate is None and first != producer.next_sequence:
                 raise OutOfOrderSequence(
-                    f"producer {header.producer_id} sends sequence {first}, {producer.next_sequence} is next"
+                    f"producer {header.producer_id} sent sequence {first}, expected {producer.next_sequence}"
                 )
         if producer.txn_first_offset is not None and duplicate is None and not header.transactional:
             raise InTransaction(
-                f"producer {header.producer_id} has a transaction open since offset {producer.txn_first_offset}: "
-                "a batch outside of it must wait for its end"
+                f"producer {header.producer_id} sent a non-transactional batch, but has had a transaction open since "
+                f"offset {producer.txn_first_offset}"
             )
         return duplicate
 
@@ -148,26 +146,26 @@ class Producers:
         return producer_id in self._producers
 
     def in_transaction(self, producer_id: int, epoch: int) -> bool:
-        """Whether exactly this producer has a transaction open."""
+        """Return whether the producer has an open transaction in exactly this epoch."""
         producer = self._producers.get(producer_id)
         return producer is not None and producer.txn_first_offset is not None and producer.epoch == epoch
 
     def coordinator_epoch(self, producer_id: int) -> int:
-        """Of the last marker that ended a transaction of this producer here; -1 when none is known."""
+        """Return the coordinator epoch of the producer's last marker, or -1 if it is unknown."""
         producer = self._producers.get(producer_id)
         return -1 if producer is None or producer.coordinator_epoch is None else producer.coordinator_epoch
 
     def check_epoch(self, header: BatchHeader) -> None:
-        """All that is asked of a batch of the broker's own. Raises ProducerFenced."""
+        """Check only the producer epoch, as for the broker's own batches. Raises ProducerFenced."""
         producer = self._producers.get(header.producer_id)
         if producer is not None:
             _check_epoch(producer, header.producer_epoch)
 
     def check_marker(self, producer_id: int, epoch: int, coordinator_epoch: int, *, raised: bool) -> bool:
-        """Whether the end of a transaction must be written: False when it is there already.
+        """Return whether the marker must be written, or False if it is a duplicate.
 
-        *raised*: the end of each transaction raises the epoch (TV2), so that an open one must be older than its marker.
-        Raises ProducerFenced and CoordinatorFenced.
+        *raised* means that every marker bumps the epoch (transaction protocol v2), so an open transaction must have an
+        older epoch than its marker. Raises ProducerFenced, CoordinatorFenced.
         """
         producer = self._producers.get(producer_id)
         if producer is None:
@@ -177,22 +175,22 @@ class Producers:
         known = producer.coordinator_epoch
         if known is not None and known > coordinator_epoch:
             raise CoordinatorFenced(
-                f"producer {producer_id}: coordinator epoch {coordinator_epoch} ends a transaction, {known} is known"
+                f"producer {producer_id}: coordinator epoch {coordinator_epoch} is fenced by epoch {known}"
             )
         return is_open or producer.epoch != epoch or known != coordinator_epoch
 
     def update(self, header: BatchHeader, seen_ms: int) -> None:
-        """Take in a data batch with a producer id that is in the log now."""
-        producer = self._entered(header.producer_id, header.producer_epoch, seen_ms)
-        producer.batches.append(_written(header))
+        """Record an appended data batch that has a producer id."""
+        producer = self._get_or_create(header.producer_id, header.producer_epoch, seen_ms)
+        producer.batches.append(_batch_metadata(header))
         producer.timestamp_ms = header.max_timestamp_ms
         if header.transactional and producer.txn_first_offset is None:
             producer.txn_first_offset = header.base_offset
             self._open[header.producer_id] = header.base_offset
 
     def end_txn(self, header: BatchHeader, kind: int, coordinator_epoch: int, seen_ms: int) -> CompletedTxn | None:
-        """Take in a transaction marker; None when its producer had no transaction open here."""
-        producer = self._entered(header.producer_id, header.producer_epoch, seen_ms)
+        """Record a transaction marker. Return the transaction that it ends, or None if none was open."""
+        producer = self._get_or_create(header.producer_id, header.producer_epoch, seen_ms)
         producer.timestamp_ms = header.max_timestamp_ms
         producer.coordinator_epoch = coordinator_epoch
         first_offset, producer.txn_first_offset = producer.txn_first_offset, None
@@ -209,8 +207,8 @@ class Producers:
         )
 
     def recall(self, earlier: Iterable[BatchHeader]) -> None:
-        """Take in data batches from before what is known, oldest first; of unknown producers or epochs none counts."""
-        found: dict[int, list[WrittenBatch]] = {}
+        """Add older data batches, oldest first, for duplicate detection. Unknown producers and epochs are ignored."""
+        by_producer: dict[int, list[WrittenBatch]] = {}
         for header in earlier:
             producer = self._producers.get(header.producer_id)
             if (
@@ -219,13 +217,13 @@ class Producers:
                 and producer.epoch == header.producer_epoch
                 and header.last_offset < producer.batches[0].first_offset
             ):
-                found.setdefault(header.producer_id, []).append(_written(header))
-        for producer_id, batches in found.items():
+                by_producer.setdefault(header.producer_id, []).append(_batch_metadata(header))
+        for producer_id, batches in by_producer.items():
             producer = self._producers[producer_id]
-            room = REMEMBERED_BATCHES - len(producer.batches)
-            producer.batches.extendleft(reversed(batches[-room:] if room else []))
+            free_slots = REMEMBERED_BATCHES - len(producer.batches)
+            producer.batches.extendleft(reversed(batches[-free_slots:] if free_slots else []))
 
-    def _entered(self, producer_id: int, epoch: int, seen_ms: int) -> Producer:
+    def _get_or_create(self, producer_id: int, epoch: int, seen_ms: int) -> Producer:
         producer = self._producers.get(producer_id)
         if producer is None:
             producer = self._producers[producer_id] = Producer(producer_id, epoch)
@@ -235,24 +233,24 @@ class Producers:
         return producer
 
     def expire(self, now_ms: int, after_ms: int) -> int:
-        """Forget producers unheard of for *after_ms*, those with an open transaction apart; give their number."""
-        gone = [
+        """Remove producers without an open transaction that were idle for *after_ms*, and return their number."""
+        expired = [
             producer.producer_id
             for producer in self._producers.values()
             if producer.txn_first_offset is None and now_ms - producer.seen_ms > after_ms
         ]
-        for producer_id in gone:
+        for producer_id in expired:
             del self._producers[producer_id]
-        return len(gone)
+        return len(expired)
 
     def entries(self) -> list[ProducerEntry]:
-        """What a snapshot holds: of each producer the last batch only."""
+        """Return the entries for a snapshot, which holds only the last batch of each producer."""
         return [producer.entry() for producer in self._producers.values()]
 
     @classmethod
     def from_entries(cls, entries: Iterable[ProducerEntry], seen_ms: int) -> "Producers":
-        """The state that a snapshot holds. Being loaded counts as being heard of: Kafka drops those whose *record*
-        time is old, and so takes a retry of old data for new; keeping them is the safe side, `expire` bounds it."""
+        """Load a snapshot, treating all producers as active at *seen_ms*. Kafka instead drops producers whose record
+        timestamps are old, and so accepts their retries as new. Keeping them is safer, and `expire` bounds it."""
         self = cls()
         for entry in entries:
             producer = self._producers[entry.producer_id] = Producer(entry.producer_id, entry.epoch)
@@ -279,12 +277,10 @@ class Producers:
 
 def _check_epoch(producer: Producer, epoch: int, *, rise: int = 0) -> None:
     if epoch < producer.epoch + rise:
-        raise ProducerFenced(
-            f"producer {producer.producer_id} writes in epoch {epoch}, epoch {producer.epoch} is known"
-        )
+        raise ProducerFenced(f"producer {producer.producer_id}: epoch {epoch} is fenced by epoch {producer.epoch}")
 
 
-def _written(header: BatchHeader) -> WrittenBatch:
+def _batch_metadata(header: BatchHeader) -> WrittenBatch:
     return WrittenBatch(
         header.base_sequence,
         last_sequence(header),
@@ -295,5 +291,5 @@ def _written(header: BatchHeader) -> WrittenBatch:
 
 
 def last_sequence(header: BatchHeader) -> int:
-    """Sequence of the batch's last record; they wrap from 2^31-1 to 0."""
+    """Return the sequence number of the batch's last record. Sequence numbers wrap from 2^31-1 to 0."""
     return (header.base_sequence + header.last_offset_delta) % _SEQUENCES

@@ -1,4 +1,4 @@
-"""How far the opening of a data directory is: what is left to read, counted by the threads that read it."""
+"""Progress reporting and cancellation for loading the logs of a data directory."""
 
 import threading
 from collections.abc import Callable
@@ -10,27 +10,27 @@ from tierd.storage.scan import Read
 
 
 class OpeningStopped(TierdError):
-    """Somebody wants no log opened any more; the next start goes on from the files as they are."""
+    """Loading was cancelled. The next startup continues from the current state of the files."""
 
 
 REPORT_BYTES = 8 * 1024 * 1024
-"""A large segment reports this often."""
+"""Progress within a large segment is reported at this interval."""
 
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """One moment of it."""
+    """The remaining work in one data directory."""
 
     directory: Path
     logs: int
     logs_left: int
     segments_left: int
-    """Segments that an unclean stop makes be read again."""
+    """The segments that still have to be scanned for recovery."""
     bytes_left: int
 
 
 OnProgress = Callable[[Progress], None]
-"""Called in the threads that read, one at a time; what it raises (OpeningStopped) ends the opening."""
+"""Called by the loading threads, one call at a time. It may raise LoadCancelled to stop them."""
 
 
 def no_progress(_: Progress) -> None:
@@ -38,7 +38,7 @@ def no_progress(_: Progress) -> None:
 
 
 class Meter:
-    """Counts for one directory. Any thread."""
+    """Counts the recovery work of one data directory. Thread-safe."""
 
     def __init__(self, directory: Path, logs: int, on_progress: OnProgress = no_progress) -> None:
         self._directory = directory
@@ -51,27 +51,26 @@ class Meter:
         self._stopped = False
         self.segments_read = 0
         self.bytes_read = 0
-        """What was read again so far."""
 
     def stop(self) -> None:
-        """Let whoever counts next raise OpeningStopped."""
+        """Make the next counted read raise LoadCancelled."""
         self._stopped = True
 
     def expect(self, segments: int, size_bytes: int) -> None:
-        """So much more is to be read."""
+        """Add to the remaining work."""
         with self._lock:
             self._segments_left += segments
             self._bytes_left += size_bytes
 
     def counted(self, read: Read) -> Read:
-        """*read*, with what it reads taken off. It raises OpeningStopped after `stop`."""
+        """Wrap *read* so that it counts the bytes read, and raises LoadCancelled after `stop`."""
 
-        def reading(position: int, length: int) -> memoryview:
-            found = memoryview(read(position, length))
-            self._read(found.nbytes)
-            return found
+        def counted_read(position: int, length: int) -> memoryview:
+            data = memoryview(read(position, length))
+            self._read(data.nbytes)
+            return data
 
-        return reading
+        return counted_read
 
     def _read(self, size_bytes: int) -> None:
         with self._lock:
@@ -84,7 +83,7 @@ class Meter:
                 self._report()
 
     def begin(self) -> None:
-        """All that is to be expected is known; report it."""
+        """Report the initial estimate."""
         with self._lock:
             self._report()
 

@@ -1,7 +1,7 @@
-"""Earlier batches of producers, out of the tail of the log: a snapshot holds only the last batch of each.
+"""Restores each producer's recent batches from the tail of the log; a snapshot holds only the last one.
 
-A client has up to five batches in flight. When a stop, clean or not, swallows their answers, it sends all of them
-again, and every one has to be known for a duplicate although a roll or a start lies in between.
+A client has up to five batches in flight, and resends all of them if a shutdown loses the responses. Each must be
+recognized as a duplicate, even after a roll or restart.
 """
 
 from collections.abc import Iterator
@@ -17,36 +17,36 @@ from tierd.storage.segment import Segment
 from tierd.storage.segments import Segments
 
 TAIL_BYTES = 4 * MIB
-"""How far back batches are looked for: five of a producer's, and those of others in between."""
+"""How much of the log to search. It must hold five batches of a producer and those of others in between."""
 _WINDOW_BYTES = 64 * 1024
 
 
 def recall(producers: Producers, segments: Segments, stop: int) -> None:
-    """Fill *producers*, the state at offset *stop*, up with batches from the tail of the log below it.
-
-    Reads headers only, and nothing at all unless a producer wrote there. Any thread. Damage ends the look-back early.
-    """
-    oldest = [one.batches[0].first_offset for one in producers.producers if 0 < len(one.batches) < REMEMBERED_BATCHES]
+    """Add the batches before offset *stop* to *producers*, the state at that offset. Safe in any thread. Only headers
+    are read, and only if a producer wrote in the tail. Corruption ends the search early."""
+    oldest = [
+        state.batches[0].first_offset for state in producers.producers if 0 < len(state.batches) < REMEMBERED_BATCHES
+    ]
     if not oldest:
         return
-    room, headers = TAIL_BYTES, list[BatchHeader]()
+    bytes_left, headers = TAIL_BYTES, list[BatchHeader]()
     for segment in reversed(segments.since(0)[: segments.find(stop - 1) + 1]):
-        offset, position = _tail_of(segment, room)
-        if offset < max(oldest):  # else what came before any of these batches lies further back
+        offset, position = _tail_of(segment, bytes_left)
+        if offset < max(oldest):  # otherwise all wanted batches are further back
             headers = [*_headers(segment, position, stop), *headers]
-        room -= segment.size_bytes - position
-        if room <= 0:
+        bytes_left -= segment.size_bytes - position
+        if bytes_left <= 0:
             break
     producers.recall(headers)
 
 
-def _tail_of(segment: Segment, room: int) -> tuple[int, int]:
-    """(an offset at or below that batch, position) of a batch some *room* bytes before the segment's end."""
-    if segment.size_bytes <= room:
+def _tail_of(segment: Segment, tail_bytes: int) -> tuple[int, int]:
+    """Return a lower bound for the offset, and the position, of a batch about *tail_bytes* before the end."""
+    if segment.size_bytes <= tail_bytes:
         return segment.base, 0
     try:
         entry = OffsetIndex(segment.path(Suffix.INDEX).read_bytes(), segment.base).floor_position(
-            segment.size_bytes - room
+            segment.size_bytes - tail_bytes
         )
     except FileNotFoundError:
         entry = None
@@ -54,7 +54,7 @@ def _tail_of(segment: Segment, room: int) -> tuple[int, int]:
 
 
 def _headers(segment: Segment, position: int, stop: int) -> Iterator[BatchHeader]:
-    """Headers of data batches that have a producer, from *position* up to offset *stop* or the first damage."""
+    """Yield the headers of data batches with a producer id, from *position* to offset *stop* or any corruption."""
     with segment.handle.path.open("rb", buffering=_WINDOW_BYTES) as file:
         while position < segment.size_bytes:
             file.seek(position)

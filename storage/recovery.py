@@ -1,8 +1,5 @@
-"""Reading segments again: after an unclean stop, and wherever an index, snapshot or epoch file is missing or wrong.
-
-What a segment holds is what a walk over its batches finds good (scan.py); everything else follows from that. The
-table in ENGINE.md, "Recovery", says what becomes of each kind of damage.
-"""
+"""Rescans segments after an unclean shutdown, or when a snapshot is missing (ENGINE.md, "Recovery"). The valid batches
+are authoritative: indexes, producer state and leader epochs are derived from them."""
 
 import os
 from collections.abc import Callable
@@ -30,11 +27,11 @@ from tierd.storage.txnindex import AbortedEntry
 
 @dataclass(frozen=True, slots=True)
 class Cut:
-    """Bytes that recovery took out of a segment."""
+    """The bytes that recovery removed from the end of a segment."""
 
     base: int
     next_offset: int
-    """Offset after the last good batch that is left."""
+    """The offset after the last remaining batch."""
     position: int
     size_bytes: int
     reason: str
@@ -50,19 +47,19 @@ def cut_off(
     reason: str,
     inode: int | None = None,
 ) -> Cut | None:
-    """Take all from *position* on out of the segment's log, set aside and durable; None when it was only zeros.
+    """Quarantine the bytes from *position* on, and durably truncate the `.log`. Return None if they were all zeros.
 
-    Any thread, with *inode*: raises CorruptFile when another file has the log's name now. The segment itself is left
-    to the caller.
+    Safe in any thread if *inode* is given: CorruptFile is raised if the file has been replaced. The caller updates the
+    Segment object.
     """
     path, size_bytes = segment.handle.path, segment.size_bytes
     kept = set_aside.cut(name, path, position, size_bytes)
     file = disk.open(path)
     try:
         if inode is not None and os.fstat(file.fd).st_ino != inode:
-            raise CorruptFile(str(path), position, "what was to be cut has been replaced")
+            raise CorruptFile(str(path), position, "the file was replaced before it could be truncated")
         file.truncate(position)
-        file.fsync()  # the recovery point may be here: nobody would look for what comes back behind it
+        file.fsync()  # the recovery point may be here, so bytes that reappear after a crash would not be checked
     finally:
         file.close()
     disk.set_mtime(path, segment.append_ms)
@@ -70,7 +67,7 @@ def cut_off(
 
 
 class Recovery:
-    """Re-reads segments of one partition in order and lets what it finds flow into producers and lineage."""
+    """Scans the segments of one partition in order, and updates its producer state and leader epochs."""
 
     def __init__(
         self,
@@ -84,8 +81,8 @@ class Recovery:
         on_gap: Callable[[Gap], None] | None = None,
         on_lost_end: Callable[[int], None] | None = None,
     ) -> None:
-        """Both callbacks run before bytes are cut. *on_gap* gets the offsets lost between two segments, *on_lost_end*
-        the end offset of valid batches that follow a corrupt one in the last segment."""
+        """Both callbacks run before any truncation. *on_gap* gets the offsets lost between two segments, and
+        *on_lost_end* the end offset of valid batches that follow a corrupt one in the last segment."""
         self._on_lost_end = on_lost_end
         self._name = name
         self._disk = disk
@@ -97,22 +94,20 @@ class Recovery:
         self.lineage = lineage
         self.cuts: list[Cut] = []
         self.sparse = False
-        """Whether a recovered segment had holes between its batches or records: it was compacted."""
+        """Whether a recovered segment had holes in its offsets, which means that it was compacted."""
 
     def replay(self, segment: Segment, start: int) -> None:
-        """Take the batches from offset *start* on into the producer state; the files stay as they are."""
+        """Apply the batches from offset *start* on to the producer state, without changing any file."""
 
         def on_batch(fd: int, position: int, header: BatchHeader) -> None:
             if header.base_offset >= start:
-                self._take_in(fd, position, header)
+                self._apply(fd, position, header)
 
         walk_segment(segment, on_batch, meter=self._meter)
 
     def recover(self, segment: Segment, next_base: int | None, interval_bytes: int) -> int:
-        """Keep the good part of the segment, set the rest aside, make its indexes again; give the offset after it.
-
-        The segment is left with a builder, as if it were active; `seal` and `close` it unless it is.
-        """
+        """Truncate the segment after its last valid batch, rebuild its indexes, and return its end offset. The segment
+        is left active; the caller must `seal` and `close` it unless it is the last one."""
         builder = IndexBuilder(segment.base)
         aborted: list[AbortedEntry] = []
         expected = None
@@ -124,13 +119,13 @@ class Recovery:
             expected = header.next_offset
             builder.note(position, header.size_bytes, header.last_offset, header.max_timestamp_ms, interval_bytes)
             self.lineage.note(header.leader_epoch, header.base_offset)
-            entry = aborted_entry(self._take_in(fd, position, header))
+            entry = aborted_entry(self._apply(fd, position, header))
             if entry is not None:
                 aborted.append(entry)
 
         scan = walk_segment(segment, on_batch, next_base, self._meter)
         if next_base is not None and scan.next_offset < next_base:
-            aborted += _named_behind(segment, scan.next_offset, next_base)
+            aborted += _aborts_in_lost_range(segment, scan.next_offset, next_base)
         segment.activate(self._disk, builder, AbortedEntries())
         if scan.good_bytes < segment.size_bytes:
             if next_base is not None and scan.next_offset < next_base and self._on_gap is not None:
@@ -145,23 +140,23 @@ class Recovery:
             if cut is not None:
                 self.cuts.append(cut)
         segment.hints.clear()
-        self._rewrite(segment, aborted)
+        self._rewrite_indexes(segment, aborted)
         return scan.next_offset
 
     def forget_aborted(self, segment: Segment, end: int) -> None:
-        """The log ends at *end*, in *segment*: what its index names of markers behind that is not known any more."""
+        """Remove the transaction index entries whose marker is at or after *end*, the new log end offset."""
         assert segment.aborted is not None
         aborted = list(segment.aborted.since(0))
         kept = [entry for entry in aborted if entry.marker_offset < end]
         if kept != aborted:
-            self._rewrite(segment, kept)
+            self._rewrite_indexes(segment, kept)
 
-    def _take_in(self, fd: int, position: int, header: BatchHeader) -> CompletedTxn | None:
+    def _apply(self, fd: int, position: int, header: BatchHeader) -> CompletedTxn | None:
         batch = os.pread(fd, header.size_bytes, position) if header.control else b""
         return take_in(self.producers, header, batch, self._now_ms)
 
-    def _rewrite(self, segment: Segment, aborted: list[AbortedEntry]) -> None:
-        """The index files from nothing: what is on disk may be anything."""
+    def _rewrite_indexes(self, segment: Segment, aborted: list[AbortedEntry]) -> None:
+        """Rewrite all index files from scratch, because their contents cannot be trusted."""
         if segment.has_txn_index:
             self._disk.unlink(segment.path(Suffix.TXN_INDEX))
         segment.set_aborted(aborted)
@@ -179,8 +174,8 @@ def _end_after_corruption(segment: Segment, position: int, next_offset: int) -> 
         return max((header.next_offset for _, header in scan), default=next_offset)
 
 
-def _named_behind(segment: Segment, end: int, next_base: int) -> list[AbortedEntry]:
-    """Transactions whose marker was lost with all from *end* on: their other records must stay unseen."""
+def _aborts_in_lost_range(segment: Segment, end: int, next_base: int) -> list[AbortedEntry]:
+    """Return the indexed aborts whose marker was lost from *end* on. Their remaining records must stay hidden."""
     try:
         return list(read_aborted(segment, next_base).since(end))
     except CorruptFile:

@@ -1,4 +1,4 @@
-"""Index files of a segment made again: beside the wrong ones in any thread, put in their place on the loop."""
+"""Rebuilds segment indexes. New files are staged in any thread and renamed into place on the event loop."""
 
 import os
 from collections.abc import Callable, Iterable, Mapping
@@ -17,54 +17,52 @@ from tierd.storage.scan import SegmentScan, pread, scan_segment
 from tierd.storage.segment import Indexes, Segment
 
 OnBatch = Callable[[int, int, BatchHeader], None]
-"""(descriptor, position, header) of each good batch."""
+"""Called with the file descriptor, position and header of each valid batch."""
 
 
 @dataclass(frozen=True, slots=True)
 class Remade:
-    """Files that wait beside those they are to replace; a start removes them."""
+    """Temporary files that will replace files of a segment. Startup removes any that are left over."""
 
     segment: Segment
     directory: Path
-    """Where the segment lay then."""
+    """The segment's directory when the files were written."""
     paths: tuple[Path, ...]
-    """The names that they are to get."""
+    """The final paths."""
     disk: Disk = field(repr=False)
 
     def put(self) -> bool:
-        """Put them in place; False, and they are removed, when the segment is gone or has moved. Raises OSError."""
+        """Rename the files into place, or discard them and return False if the segment was removed or moved."""
         if self.segment.gone or self.segment.directory != self.directory:
             self.discard()
             return False
         for path in self.paths:
-            self.disk.replace(_beside(path), path)
+            self.disk.replace(_temporary_path(path), path)
         return True
 
     def discard(self) -> None:
-        """Remove them. Raises OSError."""
         _discard(self.disk, self.paths)
 
 
 @dataclass(frozen=True, slots=True)
 class RemadeIndexes:
-    """Both indexes of what a segment held when they were made."""
+    """The offset index and time index for the first `size_bytes` of a segment."""
 
     files: Remade
     indexes: Indexes
     size_bytes: int
-    """How much of the log was read for them."""
     next_offset: int
 
 
 @dataclass(frozen=True, slots=True)
 class RemadeAborted:
-    """What the log tells, in a file beside the `.txnindex` that it is to replace."""
+    """The aborted transactions found in a segment, and the staged `.txnindex` that holds them."""
 
     file: Remade
     entries: AbortedEntries
 
     def put(self) -> bool:
-        """As `Remade.put`; without entries there is no file from then on."""
+        """Like `StagedFiles.put`, but delete the `.txnindex` if there are no entries."""
         segment = self.file.segment
         if not self.file.put():
             return False
@@ -81,11 +79,10 @@ def walk_segment(
     meter: Meter | None = None,
     size_bytes: int | None = None,
 ) -> SegmentScan:
-    """Walk the good batches of a segment, or of its first *size_bytes*; those at or above *stop*, the next segment's
-    base, are not good.
+    """Call *on_batch* for the valid batches of a segment, or of its first *size_bytes*. Safe in any thread.
 
-    Any thread: the descriptor is its own. *meter* already expects the segment. Raises UnknownFormat, so that no
-    caller repairs such a batch.
+    A batch that reaches *stop*, the next segment's base offset, is invalid. *meter* must already expect the segment.
+    Raises UnknownFormat, so that no caller repairs such a batch.
     """
     size_bytes = segment.size_bytes if size_bytes is None else size_bytes
     with segment.handle.path.open("rb", buffering=0) as file:
@@ -99,7 +96,7 @@ def walk_segment(
                 scan.good_bytes = position
                 scan.next_offset = header.base_offset if header.base_offset < stop else end
                 scan.problem = CorruptFile(
-                    segment.where, position, f"offset {header.last_offset} is the next segment's"
+                    segment.where, position, f"offset {header.last_offset} belongs to the next segment"
                 )
                 break
             end = header.next_offset
@@ -118,8 +115,7 @@ def build_indexes(
     stop: int | None = None,
     size_bytes: int | None = None,
 ) -> tuple[Indexes, int]:
-    """Both indexes of a closed segment from its log, as far as that is good and below *stop*, and the offset after
-    it. Any thread."""
+    """Return the indexes of the valid batches below *stop*, and the offset after them. Safe in any thread."""
     builder = IndexBuilder(segment.base)
 
     def on_batch(_: int, position: int, header: BatchHeader) -> None:
@@ -131,7 +127,7 @@ def build_indexes(
 
 
 def rebuild_indexes(segment: Segment, disk: Disk, interval_bytes: int, meter: Meter, stop: int | None) -> None:
-    """Write the indexes that `build_indexes` makes."""
+    """Build a closed segment's indexes and durably overwrite its index files."""
     indexes, _ = build_indexes(segment, interval_bytes, meter, stop)
     for suffix, raw in ((Suffix.INDEX, indexes.offsets.to_bytes()), (Suffix.TIME_INDEX, indexes.times.to_bytes())):
         disk.write_new(segment.path(suffix), raw)
@@ -139,8 +135,7 @@ def rebuild_indexes(segment: Segment, disk: Disk, interval_bytes: int, meter: Me
 
 
 def remake(disk: Disk, segment: Segment, interval_bytes: int, size_bytes: int) -> RemadeIndexes:
-    """The indexes of the first *size_bytes* of the log, as far as that is good. Any thread. Raises DiskFull,
-    OSError."""
+    """Stage indexes for the valid batches in the first *size_bytes*, in any thread. Raises DiskFull, OSError."""
     indexes, next_offset = build_indexes(segment, interval_bytes, size_bytes=size_bytes)
     raw = {Suffix.INDEX: indexes.offsets.to_bytes(), Suffix.TIME_INDEX: indexes.times.to_bytes()}
     indexes.offsets.written, indexes.times.written = len(indexes.offsets), len(indexes.times)
@@ -148,13 +143,13 @@ def remake(disk: Disk, segment: Segment, interval_bytes: int, size_bytes: int) -
 
 
 def write_beside(disk: Disk, segment: Segment, contents: Mapping[Suffix, bytes]) -> Remade:
-    """Durable under names that mean nothing yet. Any thread. Raises DiskFull, OSError: then nothing is left."""
+    """Durably write *contents* to temporary files, in any thread. DiskFull and OSError leave none behind."""
     directory = segment.directory
     paths = {directory / segment_file(segment.base, suffix): raw for suffix, raw in contents.items()}
     try:
         for path, raw in paths.items():
-            disk.write_new(_beside(path), raw)
-            disk.fsync_file(_beside(path))
+            disk.write_new(_temporary_path(path), raw)
+            disk.fsync_file(_temporary_path(path))
     except BaseException:
         _discard(disk, paths)
         raise
@@ -164,10 +159,10 @@ def write_beside(disk: Disk, segment: Segment, contents: Mapping[Suffix, bytes])
 def _discard(disk: Disk, paths: Iterable[Path]) -> None:
     for path in paths:
         try:
-            disk.unlink(_beside(path))
+            disk.unlink(_temporary_path(path))
         except FileNotFoundError:
             continue
 
 
-def _beside(path: Path) -> Path:
+def _temporary_path(path: Path) -> Path:
     return path.with_name(path.name + TMP)

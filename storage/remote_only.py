@@ -1,4 +1,4 @@
-"""The log of a partition that lies in the bucket alone: it has no file, takes no append, ends where the copies do."""
+"""A read-only log without files, for a partition that exists only in the bucket (archive mode)."""
 
 from collections.abc import Iterable
 from pathlib import Path
@@ -18,7 +18,7 @@ from tierd.storage.segment import Segment
 from tierd.storage.segments import Segments
 from tierd.storage.snapshots import Snapshots
 
-READ_ONLY = "this is an archive: it is only read"
+READ_ONLY = "this partition is read-only: tierd is running in archive mode"
 
 
 def remote_only(
@@ -34,19 +34,19 @@ def remote_only(
     last_stable: int,
     epochs: Iterable[EpochEntry],
 ) -> Log:
-    """A log over offsets [log_start, log_end) of which the bucket has those below *local_start*; the others nobody has.
+    """Return a log over [log_start, log_end). The bucket has the offsets below *local_start*; the rest is missing.
 
-    *last_stable*: where a transaction begins whose marker has not been copied; it may have been an abort.
-    *home* is the data directory of *context*; nothing of the log is ever made there. Loop thread only.
+    *last_stable* is the first offset of a transaction whose marker was not uploaded and may have been an abort. *home*
+    is the data directory of *context*; nothing is written there. Event loop thread only.
     """
     directory = home / partition_directory(name)
     loaded = placeholder_state(context, directory, name, topic_id, local_start)
     loaded.log_start, loaded.log_end, loaded.recovery_point = log_start, log_end, log_end
     loaded.lineage.replace(list(epochs))
-    made = Log(context, name, topic_id, directory, settings, loaded)
-    made.read_only = READ_ONLY
-    made.high_watermark, made.last_stable = log_end, last_stable
-    return made
+    log = Log(context, name, topic_id, directory, settings, loaded)
+    log.read_only = READ_ONLY
+    log.high_watermark, log.last_stable = log_end, last_stable
+    return log
 
 
 def placeholder_segment(directory: Path, base: int, context: LogContext) -> Segment:

@@ -1,8 +1,8 @@
-"""Damage of a segment is repaired in a thread where there is one for that, and else where it was met.
+"""Runs segment repairs in a background thread, or inline if there is none.
 
-The thread touches nothing of the log in memory, and of its files only those that nobody else changes: what may be
-replaced meanwhile it writes beside. The loop takes in what comes of it, unless the segment is gone by then; whoever met
-the damage begins again. The log is appended to, rolled, cleaned, dropped or deleted in the meantime as always.
+The thread does not touch the log's in-memory state, and stages any file that could be replaced concurrently. The event
+loop applies the result unless the segment has been removed, and the failed read is retried. Meanwhile the log can be
+appended to, rolled, compacted or deleted as usual.
 """
 
 from collections.abc import Callable
@@ -14,53 +14,53 @@ from tierd.storage.errors import Repairing
 from tierd.storage.segment import Segment
 
 Work = Callable[[], Callable[[], None]]
-"""In any thread; gives what the loop has to do then. Both raise CorruptFile, DiskFull, OSError."""
+"""Runs in any thread and returns the step for the event loop. Both raise CorruptFile, DiskFull, OSError."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Repair:
-    """Somebody runs `work` in a thread, on the loop what that gives, and then tells `Repairs.end`."""
+    """The receiver runs `work` in a thread and its result on the event loop, then calls `RepairQueue.end`."""
 
     segment: Segment
     work: Work
 
 
 class Repairs:
-    """Of one data directory, a segment one at a time. Loop thread only."""
+    """The repairs of one data directory, at most one per segment. Event loop thread only."""
 
     def __init__(self) -> None:
         self.hand_over: Callable[[Repair], None] | None = None
-        """Takes work to a thread; None: it is done at once."""
+        """Passes a task to a thread. If None, repairs run inline."""
         self.ended = 0
-        """How many were handed over and have ended."""
-        self._underway: set[Segment] = set()
+        """The number of finished background repairs."""
+        self._in_progress: set[Segment] = set()
         self._failed: dict[Segment, TierdError | OSError] = {}
 
     def do(self, segment: Segment, work: Work) -> None:
-        """Done when it returns. Raises Repairing until the thread is through, then once what went wrong there, if
-        something did; and what *work* raises when it is done at once."""
+        """Run *work* inline, or start it in the background and raise RepairInProgress. If the segment's previous
+        background repair failed, raise its error once instead."""
         if self.hand_over is None:
             work()()
             return
         if (error := self._failed.pop(segment, None)) is not None:
             raise error
-        if segment not in self._underway:
-            self._underway.add(segment)
+        if segment not in self._in_progress:
+            self._in_progress.add(segment)
             self.hand_over(Repair(segment, work))
         self.check(segment)
 
     def check(self, segment: Segment) -> None:
-        """Raises Repairing while a thread is at *segment*."""
-        if segment in self._underway:
+        """Raise RepairInProgress if *segment* is being repaired."""
+        if segment in self._in_progress:
             raise Repairing(f"{segment.where} is being repaired")
 
     def end(self, repair: Repair, error: TierdError | OSError | None = None) -> None:
-        """It has come to its end, or to *error*: who asks next hears that, and the one after tries it again."""
+        """Finish *repair*. The next `do` for the segment raises *error*, and the one after that retries."""
         self.ended += 1
-        self._underway.discard(repair.segment)
+        self._in_progress.discard(repair.segment)
         if error is not None and not repair.segment.gone:
             self._failed[repair.segment] = error
 
     def busy(self, directory: Path) -> bool:
-        """Whether a segment in the partition directory *directory* is being repaired."""
-        return any(segment.directory == directory for segment in self._underway)
+        """Return whether a segment in the partition directory *directory* is being repaired."""
+        return any(segment.directory == directory for segment in self._in_progress)

@@ -1,4 +1,4 @@
-"""Taking batches that are in the log into the state that stands beside it: producers, transactions, epochs."""
+"""Applies the batches of a log to its producer state."""
 
 from tierd.base.errors import CorruptFile
 from tierd.storage.batch import BatchHeader, parse_control
@@ -8,11 +8,8 @@ from tierd.storage.txnindex import AbortedEntry
 
 
 def take_in(producers: Producers, header: BatchHeader, batch: bytes | memoryview, seen_ms: int) -> CompletedTxn | None:
-    """Let *producers* know the batch; the transaction that it ends, if it is a marker of one.
-
-    *batch* is looked into only for control batches. One whose control record does not decode is passed over: its CRC is
-    right, so nobody knows more than that it is there.
-    """
+    """Apply a stored batch to *producers*, and return the transaction that it ends, if any. *batch* is read only for
+    control batches. One with a valid CRC but an undecodable record is ignored."""
     if not header.has_producer:
         return None
     if not header.control:
@@ -23,12 +20,12 @@ def take_in(producers: Producers, header: BatchHeader, batch: bytes | memoryview
     except (CorruptFile, StopIteration):
         return None
     if kind not in (0, 1):
-        return None  # not a transaction's marker
+        return None  # not a transaction marker
     return producers.end_txn(header, kind, coordinator_epoch, seen_ms)
 
 
 def aborted_entry(txn: CompletedTxn | None) -> AbortedEntry | None:
-    """What a `.txnindex` says of it; commits leave nothing."""
+    """Return the `.txnindex` entry for *txn*, or None unless it was aborted."""
     if txn is None or not txn.aborted:
         return None
     return AbortedEntry(txn.producer_id, txn.first_offset, txn.marker_offset, txn.last_stable)

@@ -1,7 +1,7 @@
-"""The part of a file system that appends may not use, so that rolls, commits and evictions always have room.
+"""The free space that appends may not use, so that rolls, checkpoints and evictions can still be written.
 
-Half of it is for what the broker itself appends: an open transaction that could not be ended would hold back the copies
-and evictions that make room.
+The broker's own appends may use half of it: a transaction that cannot be ended would block the uploads and evictions
+that free space.
 """
 
 from pathlib import Path
@@ -10,20 +10,20 @@ from tierd.base.clock import Clock
 from tierd.base.disk import Disk
 from tierd.base.errors import DiskFull
 
-_LOOK_EVERY_MS = 1000
-_MORE = 8
-"""Little room is over once that part of the limit more is free: no to and fro at the border."""
+_POLL_INTERVAL_MS = 1000
+_HYSTERESIS_DIVISOR = 8
+"""Hysteresis: low space ends only when free space is 1/8 above the limit."""
 
 
 def is_scarce(free_bytes: int, limit_bytes: int | None, *, before: bool) -> bool:
-    """Whether there is too little room now; *before*: whether there was at the last look."""
+    """Return whether free space is below the limit. *before* is the result of the previous check."""
     if not limit_bytes:
         return False
-    return free_bytes < limit_bytes + (limit_bytes // _MORE if before else 0)
+    return free_bytes < limit_bytes + (limit_bytes // _HYSTERESIS_DIVISOR if before else 0)
 
 
 class DiskReserve:
-    """Asks the file system about once a second and counts what is written between."""
+    """Queries the free space about once a second, and subtracts the bytes written in between."""
 
     def __init__(self, directory: Path, disk: Disk, clock: Clock, reserve_bytes: int) -> None:
         self._directory = directory
@@ -31,18 +31,17 @@ class DiskReserve:
         self._clock = clock
         self._reserve_bytes = reserve_bytes
         self._left_bytes = 0
-        self._look_at_ms = -1
+        self._next_poll_ms = -1
 
     def take(self, size_bytes: int, *, internal: bool = False) -> None:
-        """Say that *size_bytes* are about to be written, by the broker itself if *internal*. Raises DiskFull when they
-        would cut into the reserve."""
+        """Account for a write of *size_bytes* (by the broker itself if *internal*), or raise DiskFull."""
         now_ms = self._clock.monotonic_ms()
-        if now_ms >= self._look_at_ms:
-            self._look_at_ms = now_ms + _LOOK_EVERY_MS
+        if now_ms >= self._next_poll_ms:
+            self._next_poll_ms = now_ms + _POLL_INTERVAL_MS
             self._left_bytes = self._disk.free_bytes(self._directory) - self._reserve_bytes
         if self._left_bytes + (self._reserve_bytes // 2 if internal else 0) < size_bytes:
             raise DiskFull(
-                f"{self._directory}: {self._left_bytes + self._reserve_bytes} bytes are free, {self._reserve_bytes} of "
-                "them are the reserve (tierd.disk.reserve.bytes); evict, delete or add space"
+                f"{self._directory}: only {self._left_bytes + self._reserve_bytes} bytes are free, and "
+                f"{self._reserve_bytes} are reserved (tierd.disk.reserve.bytes); evict, delete or add space"
             )
         self._left_bytes -= size_bytes

@@ -1,7 +1,6 @@
-"""What retention lets go, and when: one decision for the pass that does it and for the dry run that only tells it.
+"""Pure retention policy: which segments expire, and when. Retention and its dry run share these functions.
 
-Pure. A segment is as old as min(largest timestamp, append time), whichever tier it is in: no timestamp from the future
-pins one.
+In both tiers a segment's age counts from min(largest timestamp, append time), so a future timestamp cannot keep it.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -13,16 +12,16 @@ from tierd.storage.view import PartitionView, SegmentView
 
 
 class Rule(StrEnum):
-    """Why a segment goes."""
+    """The reason for removing a segment."""
 
     TIME = "retention.ms"
     SIZE = "retention.bytes"
     LOCAL_TIME = "local.retention.ms"
     LOCAL_SIZE = "local.retention.bytes"
     LOG_START = "log start"
-    """Nobody can read it any more: DeleteRecords or an earlier retention has moved log start past it."""
+    """DeleteRecords or an earlier retention pass has moved the log start offset past it."""
     THIN = "lost here"
-    """The disk has lost some of what the bucket has of it."""
+    """The local copy has lost records that the bucket has."""
     ASKED = "tierd evict"
 
 
@@ -31,20 +30,20 @@ class Going:
     segment: SegmentView
     rule: Rule
     at_ms: int
-    """Wall clock; the time of the question when it is due already."""
+    """The wall clock time of the removal, or the current time if it is already due."""
 
 
 @dataclass(frozen=True, slots=True)
 class Staying:
-    """The oldest local segment that stays: all behind it stay with it."""
+    """The oldest local segment that is retained, and with it all later ones."""
 
     segment: SegmentView
     due_ms: int | None
-    """When a limit lets it go. None: no limit that is set does, as far as the log is now."""
+    """When it expires, or None if no configured limit applies to the log in its current state."""
     rule: Rule | None
-    """Of that limit."""
+    """The limit that determines `due_ms`."""
     copied: bool
-    """False: due or not, it is not in the bucket."""
+    """Whether it has been uploaded. If not, it is not evicted even when it is due."""
 
 
 def total_going(
@@ -55,42 +54,41 @@ def total_going(
     until_ms: int | None = None,
     below: int | None = None,
 ) -> list[Going]:
-    """The oldest segments, of either tier, that total retention lets go up to *until_ms* (by default now).
+    """Return the oldest segments of either tier that total retention deletes by *until_ms* (default: now).
 
-    Safety: every byte counts once, whichever tiers hold it; by size a segment goes only when what stays is still at
-    least `retention.bytes`; the active segment never goes, nor what ends above *below* (by default the last stable
-    offset); stops at the first segment that stays. The caller must have loaded the remote state, else nothing may be
-    decided. Of times to come it knows no appends.
+    Each byte counts once, even if both tiers have it. A segment is deleted by size only if at least `retention.bytes`
+    remain. The result stops at the first retained segment, and excludes the active one and any that ends above *below*
+    (default: the last stable offset). *remote* must be complete. A forecast assumes no further appends.
     """
     settings = view.settings
     if not settings.deletes or (settings.retention_ms is None and settings.retention_bytes is None):
         return []
     below = view.last_stable if below is None else below
     until_ms = now_ms if until_ms is None else until_ms
-    pieces = list(_pieces(view, remote))
-    total_bytes = sum(piece.size_bytes for piece in pieces) + view.active_bytes
-    going: list[Going] = []
+    segments = list(_merge_tiers(view, remote))
+    total_bytes = sum(segment.size_bytes for segment in segments) + view.active_bytes
+    removals: list[Going] = []
     at_ms = now_ms
-    for piece in pieces:
-        limit = _total_limit(view, piece, total_bytes, now_ms)
-        if piece.next_base > below or limit is None or limit[0] > until_ms:
+    for segment in segments:
+        limit = _total_limit(view, segment, total_bytes, now_ms)
+        if segment.next_base > below or limit is None or limit[0] > until_ms:
             break
         at_ms = max(at_ms, limit[0])
-        going.append(Going(piece, limit[1], at_ms))
-        total_bytes -= piece.size_bytes
-    return going
+        removals.append(Going(segment, limit[1], at_ms))
+        total_bytes -= segment.size_bytes
+    return removals
 
 
 def may_let_go(view: PartitionView, oldest: SegmentView | None, remote_bytes: int, *, now_ms: int) -> bool:
-    """False when `total_going` lets nothing go now, as far as its first segment shows it; quick.
+    """Return False if the oldest segment shows that `plan_total_retention` deletes nothing now. This is cheap.
 
-    *oldest*: the first remote segment that ends above log start. *remote_bytes*: of all of them, or more.
+    *oldest* is the first remote segment that ends above the log start offset. *remote_bytes* may be an overestimate.
     """
-    pieces = [one for one in (oldest, *view.closed) if one is not None and one.next_base > view.log_start]
-    if not pieces or not view.settings.deletes:
+    segments = [s for s in (oldest, *view.closed) if s is not None and s.next_base > view.log_start]
+    if not segments or not view.settings.deletes:
         return False
-    first = min(pieces, key=_order)
-    total_bytes = remote_bytes + sum(one.size_bytes for one in view.closed) + view.active_bytes
+    first = min(segments, key=_order)
+    total_bytes = remote_bytes + sum(s.size_bytes for s in view.closed) + view.active_bytes
     limit = _total_limit(view, first, total_bytes, now_ms)
     return limit is not None and limit[0] <= now_ms
 
@@ -115,31 +113,29 @@ def active_has_expired(
     return local_ms is not None and max(newest_ms, active.append_ms) + local_ms < now_ms
 
 
-def _order(piece: SegmentView) -> tuple[int, int]:
-    return piece.base, -piece.next_base
+def _order(segment: SegmentView) -> tuple[int, int]:
+    return segment.base, -segment.next_base
 
 
-def _total_limit(view: PartitionView, piece: SegmentView, total_bytes: int, now_ms: int) -> tuple[int, Rule] | None:
+def _total_limit(view: PartitionView, segment: SegmentView, total_bytes: int, now_ms: int) -> tuple[int, Rule] | None:
     keep_ms, keep_bytes = view.settings.retention_ms, view.settings.retention_bytes
     limits = []
-    if keep_ms is not None:  # one longer than time itself keeps all
-        limits.append((max(0, piece.age_anchor_ms) + keep_ms + 1, Rule.TIME))
-    if keep_bytes is not None and total_bytes - piece.size_bytes >= keep_bytes:
+    if keep_ms is not None:  # a limit that reaches back before 1970 keeps everything
+        limits.append((max(0, segment.age_anchor_ms) + keep_ms + 1, Rule.TIME))
+    if keep_bytes is not None and total_bytes - segment.size_bytes >= keep_bytes:
         limits.append((now_ms, Rule.SIZE))
     return min(limits, key=lambda limit: limit[0], default=None)
 
 
-def _pieces(view: PartitionView, remote: Iterable[SegmentView]) -> Iterator[SegmentView]:
-    """The log at or above log start as segments of either tier, ascending; without the active one.
-
-    Of two pieces that overlap only the first counts its bytes: too small a total keeps, too large a one deletes.
-    """
+def _merge_tiers(view: PartitionView, remote: Iterable[SegmentView]) -> Iterator[SegmentView]:
+    """Yield the closed segments of both tiers that end above the log start offset, in ascending order. Of two that
+    overlap only the first counts its bytes, because an overestimate would delete too much."""
     end = first = view.log_start
-    for piece in sorted([*remote, *view.closed], key=_order):
-        if piece.next_base > end:
-            overlaps = piece.base < end and end > first
-            yield replace(piece, size_bytes=0) if overlaps else piece
-            end = piece.next_base
+    for segment in sorted([*remote, *view.closed], key=_order):
+        if segment.next_base > end:
+            overlaps = segment.base < end and end > first
+            yield replace(segment, size_bytes=0) if overlaps else segment
+            end = segment.next_base
 
 
 def local_going(
@@ -152,36 +148,36 @@ def local_going(
     given_up: int = 0,
     leaving: Sequence[Going] = (),
 ) -> tuple[list[Going], Staying | None]:
-    """The oldest closed segments that leave the disk up to *until_ms* (by default now): what local retention lets go,
-    what ends at or below *given_up*, and what total retention lets go (*leaving*, as `total_going` gave it).
+    """Return the oldest closed segments to remove from disk by *until_ms* (default: now), and the first to keep.
 
-    Safety: stops at the first segment that is not, as far as it lies above log start, inside one contiguous run of
-    *committed* ranges [base, next_base): a gap must never open. With *everything* no local limit matters.
+    A segment is removed if local retention has expired it (always, with *everything*), if it ends at or below
+    *given_up*, or if total retention deletes it (*leaving*). Except in the last case, its offsets above the log start
+    offset must be inside one contiguous run of *committed* remote ranges, so that eviction never creates a gap.
     """
     covered = runs(committed)
     until_ms = now_ms if until_ms is None else until_ms
     local_bytes = sum(segment.size_bytes for segment in view.closed) + view.active_bytes
-    going: list[Going] = []
-    at_ms, past = now_ms, iter(leaving)
-    passing = next(past, None)
+    removals: list[Going] = []
+    at_ms, deletions = now_ms, iter(leaving)
+    deletion = next(deletions, None)
     for segment in view.closed:
-        while passing is not None and passing.segment.next_base < segment.next_base:
-            passing = next(past, None)
+        while deletion is not None and deletion.segment.next_base < segment.next_base:
+            deletion = next(deletions, None)
         limits = list(_local_limits(view, segment, local_bytes, now_ms))
         copied = _is_copied(view, segment, covered)
         if everything or segment.next_base <= given_up:
             limits.append((now_ms, Rule.ASKED if everything else Rule.THIN))
         allowed = limits if copied else []
-        if passing is not None:
-            allowed = [(passing.at_ms, passing.rule), *allowed]
-        due = min(allowed, key=_time, default=None)
+        if deletion is not None:
+            allowed = [(deletion.at_ms, deletion.rule), *allowed]
+        due = min(allowed, key=_due_ms, default=None)
         if due is None or due[0] > until_ms:
-            limit = min([*limits, *allowed], key=_time, default=None)
-            return going, Staying(segment, limit and limit[0], limit and limit[1], copied)
+            limit = min([*limits, *allowed], key=_due_ms, default=None)
+            return removals, Staying(segment, limit and limit[0], limit and limit[1], copied)
         at_ms = max(at_ms, due[0])
-        going.append(Going(segment, due[1], at_ms))
+        removals.append(Going(segment, due[1], at_ms))
         local_bytes -= segment.size_bytes
-    return going, None
+    return removals, None
 
 
 def _local_limits(
@@ -197,10 +193,10 @@ def _local_limits(
 
 
 def _is_copied(view: PartitionView, segment: SegmentView, covered: Sequence[tuple[int, int]]) -> bool:
-    """As far as it lies above log start."""
+    """Return whether the bucket covers the segment's offsets from the log start offset on."""
     first = max(segment.base, view.log_start)
     return first >= segment.next_base or any(start <= first and segment.next_base <= stop for start, stop in covered)
 
 
-def _time(limit: tuple[int, Rule]) -> int:
+def _due_ms(limit: tuple[int, Rule]) -> int:
     return limit[0]

@@ -1,4 +1,4 @@
-"""When the active segment gives way to a new one, and how (ENGINE.md, "Roll")."""
+"""Decides when the active segment is rolled, and performs the roll (ENGINE.md, "Roll")."""
 
 from tierd.base.disk import Disk
 from tierd.base.errors import DiskFull
@@ -15,7 +15,7 @@ from tierd.storage.snapshots import Snapshots
 
 
 def must_roll(active: Segment, header: BatchHeader, offset: int, settings: TopicSettings) -> bool:
-    """Whether the batch *header*, which will begin at *offset*, needs a new segment."""
+    """Return whether the batch *header*, which will start at *offset*, needs a new segment."""
     builder = active.builder
     assert builder is not None
     if not active.size_bytes:
@@ -36,7 +36,7 @@ def must_roll(active: Segment, header: BatchHeader, offset: int, settings: Topic
 
 
 def new_segment(active: Segment, base: int, fds: FdCache, disk: Disk, settings: TopicSettings) -> Segment:
-    """The files of the next segment; none are left behind when there is no room. Raises DiskFull, OSError."""
+    """Create the files of the segment after *active*. DiskFull and OSError leave none of them behind."""
     segment = Segment(active.directory, base, fds)
     segment.append_ms = active.append_ms
     try:
@@ -57,8 +57,8 @@ def roll_segments(
     producers: Producers,
     settings: TopicSettings,
 ) -> None:
-    """Begin a segment at *base*. The new files and the snapshot come first: whatever fails, the old segment stays whole
-    and active. Raises DiskFull, OSError."""
+    """Start a new segment at *base*. Its files and the producer snapshot are written first, so that the old segment
+    stays intact and active after DiskFull or OSError."""
     active = segments.active
     segment = new_segment(active, base, fds, disk, settings)
     try:

@@ -1,7 +1,4 @@
-"""Walk a `.log` of any size batch by batch in bounded memory, and say how far it is good.
-
-Nobody trusts a segment further than such a walk: recovery cuts at its end, the dump shows what lies behind.
-"""
+"""Scans and validates a `.log` of any size in bounded memory. The scan defines where a segment's valid data ends."""
 
 import os
 from collections.abc import Callable, Iterator
@@ -23,21 +20,21 @@ from tierd.storage.index import MAX_RELATIVE
 from tierd.storage.legacy import resolve_wrapper
 
 WINDOW_BYTES = 1024 * 1024
-"""Most bytes held at once; a larger batch is checked piece by piece, unless its records have to be decoded."""
+"""The read buffer size. A larger batch is checked in chunks, unless its records have to be decoded."""
 
 Read = Callable[[int, int], Buffer]
-"""(position, length) -> the bytes there, all of them unless the file ends."""
+"""Returns the bytes at (position, length), and fewer only at the end of the file."""
 
 
 class SegmentScan:
-    """Iterate for (position, header) of the good batches; then `good_bytes`, `next_offset`, `problem` tell the rest.
+    """Yields the position and header of each valid batch, then reports `good_bytes`, `next_offset` and `problem`.
 
-    A batch is good when it is whole, its CRC matches and its offsets go on from those before it. The scan ends at
-    the first that is not: what follows cannot be trusted to begin where it seems to.
+    A batch is valid if it is complete, its CRC matches and its offsets ascend. The scan ends at the first invalid
+    batch, because the boundaries of later ones cannot be trusted.
     """
 
     def __init__(self, read: Read, size_bytes: int, base: int, where: str = "", *, start: int = 0) -> None:
-        """Scan [start, size_bytes) of a segment that begins at offset *base*; *start* must be where a batch begins."""
+        """Scan bytes [start, size_bytes) of the segment with base offset *base*. *start* must be a batch boundary."""
         self._read = read
         self._size_bytes = size_bytes
         self._base = base
@@ -45,9 +42,9 @@ class SegmentScan:
         self._window: memoryview = memoryview(b"")
         self._window_at = start
         self.good_bytes = start
-        """Position after the last good batch so far."""
+        """The position after the last valid batch so far."""
         self.next_offset = base
-        """The offset after the last good batch so far."""
+        """The offset after the last valid batch so far."""
         self.problem: CorruptFile | None = None
         """What ended the scan before `size_bytes`; its position is `good_bytes`. UnknownFormat is not corruption."""
 
@@ -67,12 +64,12 @@ class SegmentScan:
             yield position, header
 
     def require_whole(self) -> None:
-        """Raise the problem if there was one."""
+        """Raise `problem` if the scan ended early."""
         if self.problem is not None:
             raise self.problem
 
     def batch(self, header: BatchHeader) -> memoryview:
-        """The bytes of the batch that iterating gave last, read again only where they are more than a window."""
+        """Return the bytes of the batch yielded last, from the buffer if possible."""
         position = self.good_bytes - header.size_bytes
         at = position - self._window_at
         if at >= 0 and at + header.size_bytes <= self._window.nbytes:
@@ -80,9 +77,9 @@ class SegmentScan:
         return memoryview(self._read(position, header.size_bytes))
 
     def _next(self, position: int) -> BatchHeader:
-        """The batch at *position*, all of it checked. Raises CorruptFile."""
+        """Validate the batch at *position* and return its header. Raises CorruptFile."""
         left = self._size_bytes - position
-        self._need(position, min(HEADER_BYTES, left))
+        self._fill(position, min(HEADER_BYTES, left))
         try:
             header = parse_header(self._window, position - self._window_at)
         except CorruptFile:
@@ -90,15 +87,17 @@ class SegmentScan:
             refuse_unknown_format(head, self._where, position, left, self.next_offset)
             raise
         if header.size_bytes > left:
-            raise self._bad(f"batch of {header.size_bytes} bytes, only {left} are there")
+            raise self._corruption(f"truncated batch: {left} of {header.size_bytes} bytes")
         if header.base_offset < self.next_offset or header.last_offset_delta < 0:
             last = header.last_offset
-            raise self._bad(f"offsets {header.base_offset} to {last} where {self.next_offset} or later must follow")
+            raise self._corruption(
+                f"batch has offsets {header.base_offset} to {last}, expected {self.next_offset} or later"
+            )
         if header.last_offset - self._base > MAX_RELATIVE:
-            raise self._bad(f"offset {header.last_offset} is too far from the segment's base {self._base}")
+            raise self._corruption(f"offset {header.last_offset} is too far from the segment's base {self._base}")
         checked = self._checked(position, header)
         if checked is None:
-            raise self._bad("the CRC does not match")
+            raise self._corruption("the CRC does not match")
         return checked
 
     def _checked(self, position: int, header: BatchHeader) -> BatchHeader | None:
@@ -107,33 +106,33 @@ class SegmentScan:
         if size_bytes <= WINDOW_BYTES or (
             (header.is_wrapper or header.lacks_max_timestamp) and size_bytes <= MAX_DECODED_BATCH_BYTES
         ):
-            self._need(position, size_bytes)
+            self._fill(position, size_bytes)
             at = position - self._window_at
             if not check_crc(self._window, at, size_bytes):
                 return None
             return resolve_wrapper(self._window[at:], header, self.next_offset) if header.is_wrapper else header
         check = BatchCheck(header)
         while check.missing_bytes:
-            self._need(position, 1)
+            self._fill(position, 1)
             position += check.feed(self._window[position - self._window_at :])
         return check.finish(self.next_offset)
 
-    def _need(self, position: int, length: int) -> None:
-        """Have [position, position + length) in the window, with as much behind it as fits."""
+    def _fill(self, position: int, length: int) -> None:
+        """Ensure that the buffer holds [position, position + length), reading ahead as far as it allows."""
         if self._window_at <= position and position + length <= self._window_at + self._window.nbytes:
             return
-        most = min(max(WINDOW_BYTES, length), self._size_bytes - position)
+        read_bytes = min(max(WINDOW_BYTES, length), self._size_bytes - position)
         self._window_at = position
-        self._window = memoryview(self._read(position, most))
-        if self._window.nbytes < min(length, most):
-            raise self._bad(f"the file ends {position + self._window.nbytes} bytes from its start")
+        self._window = memoryview(self._read(position, read_bytes))
+        if self._window.nbytes < min(length, read_bytes):
+            raise self._corruption(f"unexpected end of file at byte {position + self._window.nbytes}")
 
-    def _bad(self, reason: str) -> CorruptFile:
+    def _corruption(self, reason: str) -> CorruptFile:
         return CorruptFile(self._where, self.good_bytes, reason)
 
 
 def scan_segment(source: Read | int, size_bytes: int, base: int, where: str = "", *, start: int = 0) -> SegmentScan:
-    """Scan a descriptor (read with pread) or whatever *source* reads from; see SegmentScan."""
+    """Return a SegmentScan of *source*, which is a file descriptor or a read function."""
     return SegmentScan(pread(source) if isinstance(source, int) else source, size_bytes, base, where, start=start)
 
 
@@ -153,12 +152,12 @@ def read_header(source: Read | int, position: int, where: str = "") -> BatchHead
 
 
 def pread(fd: int) -> Read:
-    """Read a descriptor as a scan wants it."""
+    """Return a read function for *fd* that retries short reads."""
 
     def read(position: int, length: int) -> bytes:
-        found = os.pread(fd, length, position)
-        while len(found) < length and (more := os.pread(fd, length - len(found), position + len(found))):
-            found += more
-        return found
+        data = os.pread(fd, length, position)
+        while len(data) < length and (more := os.pread(fd, length - len(data), position + len(data))):
+            data += more
+        return data
 
     return read

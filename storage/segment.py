@@ -1,7 +1,7 @@
-"""One segment of a log: its files, and what is known of them in memory.
+"""One log segment: its files and its in-memory state. Event loop thread only.
 
-The active segment has a `builder` and a file open for writing; a closed one never changes again (compaction and
-healing replace it by another). Loop thread only; `paths` and `base` never change.
+The active segment has a `builder` and a writable file. A closed segment gets no more appends; compaction replaces it
+with a new Segment. `base` never changes.
 """
 
 import os
@@ -52,32 +52,32 @@ class Segment:
         self.base = base
         self.handle = fds.handle(directory / segment_file(base, Suffix.LOG))
         self.size_bytes = size_bytes
-        """Bytes of batches; a preallocated file is longer."""
+        """The size of the batches. A preallocated file is larger."""
         self.append_ms = append_ms
-        """Wall clock of the last append (kept as the file's mtime)."""
+        """The wall clock time of the last append, stored as the file's mtime."""
         self.first_append_ms: int | None = None
-        """Wall clock of the first append, or an earlier time when that is not known; None while empty."""
+        """The wall clock time of the first append, or an earlier time if that is unknown. None while empty."""
         self.builder: IndexBuilder | None = None
         self.gone = False
-        """Its log has it no more: dropped, replaced or closed."""
+        """Whether it has been deleted or replaced, or its log was closed."""
         self.checked = False
-        """Written or read whole in this run, or looked at (settling.py): it ends where the next one begins."""
+        """Whether it was written, recovered or validated (`lazy_validation`) since startup."""
         self.hollow = False
-        """Looked at alone it has lost all that it had: the one before it has to be looked at first."""
+        """Whether it appears to have lost all its batches, so that its predecessor must be validated first."""
         self.loaded: Indexes | None = None
-        """Indexes of a closed segment while in use (IndexCache)."""
+        """The indexes of a closed segment while the IndexCache holds them."""
         self.largest: tuple[int, int] | None = None
-        """(largest timestamp, last offset of its batch) of a closed segment once asked for."""
+        """The cached result of `largest_timestamp` for a closed segment."""
         self.hidden_ms: int | None = None
-        """Largest timestamp in batches whose header lacks it (hidden_timestamps.py); -1 if none, None if unknown."""
+        """Largest timestamp in batches whose header lacks it (`hidden_timestamps`); -1 if none, None if unknown."""
         self.hints: dict[int, int] = {}
-        """Offset -> position of the first batch at or above it, where readers stopped: most go on from there."""
+        """Maps offsets where reads ended to batch positions, because most reads continue from there."""
         self.view: SegmentView | None = None
-        """What log_views shows of it once closed."""
+        """The cached view of a closed segment."""
         self.has_txn_index = False
-        """Whether a transaction has been aborted in it."""
+        """Whether it contains an abort marker."""
         self.aborted: AbortedEntries | None = None
-        """Those of the active segment; of a closed one IndexCache knows."""
+        """The aborted transactions of the active segment. The IndexCache holds those of closed segments."""
         self._txn_written = 0
 
     def __repr__(self) -> str:
@@ -87,7 +87,7 @@ class Segment:
         return self.directory / segment_file(self.base, suffix)
 
     def files(self) -> list[Path]:
-        """Every path that may belong to it, the log first: without it the others are orphans, which a start removes."""
+        """Return all its possible paths. The `.log` is first: startup removes the others if it is missing."""
         return [
             self.path(suffix)
             for suffix in (Suffix.LOG, Suffix.INDEX, Suffix.TIME_INDEX, Suffix.TXN_INDEX, Suffix.SNAPSHOT)
@@ -103,7 +103,7 @@ class Segment:
         self.hints[offset] = position
 
     def rehome(self, directory: Path, fds: FdCache, disk: Disk) -> None:
-        """The same files lie in *directory* now; readers of the old ones keep their descriptors."""
+        """Switch to the copy of the files in *directory*. Current readers keep their descriptors."""
         writable_by = None if self.handle.writable_by is None else disk
         self.handle.drop()
         self.directory = directory
@@ -112,7 +112,7 @@ class Segment:
     # -- the active segment --
 
     def create_files(self, disk: Disk, index_bytes: int, preallocate_bytes: int | None) -> None:
-        """Make the empty files of a new active segment; names last after fsync of the directory. Raises DiskFull."""
+        """Create the files of a new active segment. The caller must fsync the directory. Raises DiskFull."""
         for suffix, size_bytes in (
             (Suffix.LOG, preallocate_bytes or 0),
             (Suffix.INDEX, room_bytes(index_bytes, OFFSET_ENTRY_BYTES)),
@@ -127,7 +127,7 @@ class Segment:
         self.activate(disk, IndexBuilder(self.base), AbortedEntries())
 
     def extend_indexes(self, disk: Disk, index_bytes: int) -> None:
-        """Give the trimmed index files of a segment that becomes active again their room back."""
+        """Preallocate the trimmed index files of a segment that becomes active again."""
         for suffix, entry_bytes in ((Suffix.INDEX, OFFSET_ENTRY_BYTES), (Suffix.TIME_INDEX, TIME_ENTRY_BYTES)):
             path = self.path(suffix)
             file = disk.open(path)
@@ -137,8 +137,8 @@ class Segment:
                 file.close()
 
     def activate(self, disk: Disk, builder: IndexBuilder, aborted: AbortedEntries) -> None:
-        """Take appends from now on. *aborted* is what its `.txnindex` holds: nothing is read once a batch is written,
-        for a read that failed would leave the log without what is in it."""
+        """Make this the active segment. *aborted* is the content of its `.txnindex`. It is loaded up front, because a
+        read that failed after a write would leave the state inconsistent with the file."""
         self.aborted, self._txn_written = aborted, len(aborted)
         self.builder = builder
         self.checked = True
@@ -147,7 +147,7 @@ class Segment:
         self.handle.writable_by = disk
 
     def note(self, header: BatchHeader, now_ms: int, interval_bytes: int) -> None:
-        """A batch has been written at the end."""
+        """Record a batch that has been written at the end of the file."""
         assert self.builder is not None
         self.builder.note(
             self.size_bytes, header.size_bytes, header.last_offset, header.max_timestamp_ms, interval_bytes
@@ -164,8 +164,8 @@ class Segment:
         self.has_txn_index = True
 
     def write_indexes(self, disk: Disk, *, trim: bool, anew: bool = False) -> None:
-        """Bring the index files up to date; *anew* whatever is in them. They lag while the segment is active: after a
-        crash it is read again."""
+        """Write the buffered index entries, or with *anew* rewrite the files. The files of the active segment may lag,
+        because recovery rebuilds them after a crash."""
         assert self.builder is not None
         if trim:
             self.builder.note_time()
@@ -207,14 +207,14 @@ class Segment:
         self._txn_written = len(entries)
 
     def seal(self, disk: Disk) -> None:
-        """Trim the files to what they hold and keep the time of the last append as mtime. The builder stays."""
+        """Trim the files to their contents, and set the mtime to the last append. The builder is kept."""
         self.write_indexes(disk, trim=True)
-        if self.handle.path.stat().st_size > self.size_bytes:  # preallocated, whatever the settings say now
+        if self.handle.path.stat().st_size > self.size_bytes:  # it was preallocated, possibly under earlier settings
             self.handle.writer().truncate(self.size_bytes)
         disk.set_mtime(self.handle.path, self.append_ms)
 
     def close(self) -> None:
-        """No more appends: the segment lives on as a closed one."""
+        """Turn the active segment into a closed one."""
         assert self.builder is not None
         pair = (self.builder.max_timestamp_ms, self.builder.max_offset)
         self.largest = pair if pair[0] > NO_TIMESTAMP else None
@@ -223,28 +223,29 @@ class Segment:
         self.aborted = None
         self.handle.writable_by = None
 
-    # -- both --
+    # -- active and closed segments --
 
     def largest_timestamp(self) -> tuple[int, int] | None:
-        """(largest timestamp, last offset of the first batch that has it); None without any. Raises OSError."""
+        """Return the largest timestamp and the last offset of the first batch with it, or None. Raises OSError."""
         if self.builder is not None:
             pair = (self.builder.max_timestamp_ms, self.builder.max_offset)
             return pair if pair[0] > NO_TIMESTAMP else None
         if self.largest is None and self.size_bytes:
             last = TimeIndex(tail_of(self.path(Suffix.TIME_INDEX), TIME_ENTRY_BYTES), self.base).last
-            if last is not None and last.timestamp_ms >= 0 and last.offset >= self.base:  # else it is none of ours
+            # otherwise the entry is corrupt
+            if last is not None and last.timestamp_ms >= 0 and last.offset >= self.base:
                 self.largest = (last.timestamp_ms, last.offset)
         return self.largest
 
     def set_aborted(self, entries: list[AbortedEntry]) -> None:
-        """Recovery found these; they are written with the indexes."""
+        """Replace the aborted transactions with those found by recovery. `write_indexes` stores them."""
         self.aborted = AbortedEntries(entries)
         self._txn_written = 0
         self.has_txn_index = bool(entries)
 
 
 class Indexes:
-    """Both indexes of a segment in memory."""
+    """The offset index and time index of a segment in memory."""
 
     __slots__ = ("offsets", "times")
 
@@ -254,12 +255,12 @@ class Indexes:
 
     @property
     def size_bytes(self) -> int:
-        """About what they take in memory."""
+        """The estimated memory use."""
         return 256 + self.offsets.size_bytes + 16 * len(self.times)
 
 
 def read_indexes(segment: Segment, next_base: int | None) -> Indexes:
-    """Both index files, checked as far as they alone can be. Raises CorruptFile, also when one is missing."""
+    """Read both index files and check their consistency. Raise CorruptFile if one is invalid or missing."""
     raw = {}
     for suffix in (Suffix.INDEX, Suffix.TIME_INDEX):
         path = segment.path(suffix)
@@ -270,13 +271,15 @@ def read_indexes(segment: Segment, next_base: int | None) -> Indexes:
     where = segment.where
     offsets = OffsetEntries.from_bytes(raw[Suffix.INDEX], segment.base, where, segment.size_bytes)
     times = TimeEntries.from_bytes(raw[Suffix.TIME_INDEX], segment.base, where, next_base)
-    if not len(times) and segment.size_bytes and _has_time(segment):
-        raise CorruptFile(str(segment.path(Suffix.TIME_INDEX)), 0, "it is empty, the segment is not")
+    if not len(times) and segment.size_bytes and _has_timestamp(segment):
+        raise CorruptFile(
+            str(segment.path(Suffix.TIME_INDEX)), 0, "the time index is empty, but the segment has timestamps"
+        )
     return Indexes(offsets, times)
 
 
 def read_aborted(segment: Segment, next_base: int | None) -> AbortedEntries:
-    """Aborted transactions whose marker lies in this segment, as its file says. Raises CorruptFile, OSError."""
+    """Read the segment's `.txnindex`, if it has one. Raises CorruptFile, OSError."""
     if not segment.has_txn_index:
         return AbortedEntries()
     path = segment.path(Suffix.TXN_INDEX)
@@ -287,26 +290,23 @@ def read_aborted(segment: Segment, next_base: int | None) -> AbortedEntries:
     return AbortedEntries.from_bytes(raw, segment.base, str(path), next_base)
 
 
-def _has_time(segment: Segment) -> bool:
+def _has_timestamp(segment: Segment) -> bool:
     with segment.handle.path.open("rb", buffering=0) as file:
         return parse_header(os.pread(file.fileno(), HEADER_BYTES, 0), 0, segment.where).max_timestamp_ms > 0
 
 
 def is_sealed(segment: Segment) -> bool:
-    """Whether the last entry of its time index is the one that closing it has written. Only of a closed segment; an
-    index that is damaged in another way is not judged. Raises OSError."""
+    """Return whether a closed segment's time index ends with the entry that `seal` writes. Other corruption is not
+    detected. Raises OSError."""
     path = segment.path(Suffix.TIME_INDEX)
     if not path.exists():
         return True
     last = tail_of(path, TIME_ENTRY_BYTES)
-    return any(last[-TIME_ENTRY_BYTES:]) if last else not (segment.size_bytes and _has_time(segment))
+    return any(last[-TIME_ENTRY_BYTES:]) if last else not (segment.size_bytes and _has_timestamp(segment))
 
 
 def tail_of(path: Path, entry_bytes: int) -> bytes:
-    """The last entry of an index of a closed segment; all of it where it still ends in the room of an active one.
-
-    Raises OSError.
-    """
+    """Return the last entry of an index file, or the whole file if it is still preallocated. Raises OSError."""
     with path.open("rb", buffering=0) as file:
         size = os.fstat(file.fileno()).st_size
         last = os.pread(file.fileno(), entry_bytes, max(0, size - entry_bytes))
@@ -314,7 +314,7 @@ def tail_of(path: Path, entry_bytes: int) -> bytes:
 
 
 def remove_files(segment: Segment, disk: Disk) -> None:
-    """Undo `create_files`, as far as it came."""
+    """Delete the files that `create_files` has created, if they exist."""
     segment.handle.drop()
     for suffix in (Suffix.LOG, Suffix.INDEX, Suffix.TIME_INDEX):
         try:

@@ -1,4 +1,4 @@
-"""The local segments of one partition in order; the last one is active. Loop thread only."""
+"""The ordered list of a partition's local segments. Event loop thread only."""
 
 from bisect import bisect_right
 from collections.abc import Iterator
@@ -7,7 +7,7 @@ from tierd.storage.segment import Segment
 
 
 class Segments:
-    """Never empty. A segment's offsets end where the next one begins."""
+    """Never empty; the last segment is the active one. Each segment ends at the base offset of the next."""
 
     def __init__(self, segments: list[Segment]) -> None:
         self._segments = segments
@@ -24,7 +24,7 @@ class Segments:
         return self._segments[i]
 
     def since(self, i: int) -> list[Segment]:
-        """Segment *i* and those after it."""
+        """Return the segments from index *i* on."""
         return self._segments[i:]
 
     @property
@@ -36,15 +36,15 @@ class Segments:
         return self._segments[:-1]
 
     def find(self, offset: int) -> int:
-        """Number of the segment whose range holds *offset* (the first one when it lies below them all)."""
+        """Return the index of the segment that contains *offset*, or 0 if it precedes all of them."""
         return max(bisect_right(self._bases, offset) - 1, 0)
 
     def next_base(self, i: int) -> int | None:
-        """Where segment *i* ends; None for the active one."""
+        """Return the end offset of segment *i*, or None for the active segment."""
         return self._bases[i + 1] if i + 1 < len(self._bases) else None
 
     def ranges(self) -> Iterator[tuple[Segment, int]]:
-        """(closed segment, its next base), oldest first."""
+        """Yield each closed segment with its end offset, oldest first."""
         return zip(self._segments[:-1], self._bases[1:], strict=True)
 
     def append(self, segment: Segment) -> None:
@@ -53,48 +53,48 @@ class Segments:
         self.active = segment
 
     def below(self, offset: int) -> list[Segment]:
-        """Closed segments that end at or below *offset*."""
+        """Return the closed segments that end at or below *offset*."""
         return [segment for segment, next_base in self.ranges() if next_base <= offset]
 
     def drop(self, count: int) -> list[Segment]:
-        """Take the oldest *count* out of the list."""
+        """Remove and return the oldest *count* segments."""
         assert count < len(self._segments)
         del self._bases[:count]
-        gone = self._segments[:count]
+        removed = self._segments[:count]
         del self._segments[:count]
-        return _gone(gone)
+        return _mark_removed(removed)
 
     def replace(self, start: int, count: int, new: Segment) -> list[Segment]:
-        """Put *new* in the place of *count* closed segments from number *start* on, the first of which has its base."""
+        """Replace *count* closed segments from index *start* with *new*, which has the same base offset."""
         assert start + count < len(self._segments)
-        gone = self._segments[start : start + count]
-        assert gone[0].base == new.base
+        removed = self._segments[start : start + count]
+        assert removed[0].base == new.base
         self._segments[start : start + count] = [new]
         self._bases[start : start + count] = [new.base]
-        return _gone(gone)
+        return _mark_removed(removed)
 
     def remove(self, i: int) -> Segment:
-        """Take closed segment *i*, not the first, out: the one before it ends where it did."""
+        """Remove closed segment *i*, which must not be the first. Its predecessor takes over its range."""
         assert 0 < i < len(self._segments) - 1
         del self._bases[i]
-        return _gone([self._segments.pop(i)])[0]
+        return _mark_removed([self._segments.pop(i)])[0]
 
     def drop_last(self) -> Segment:
-        """Take the active segment out; the one before it becomes active."""
-        gone = self._segments.pop()
+        """Remove the active segment, which makes its predecessor the last one."""
+        removed = self._segments.pop()
         self._bases.pop()
         self.active = self._segments[-1]
-        return _gone([gone])[0]
+        return _mark_removed([removed])[0]
 
     def restart(self, active: Segment) -> list[Segment]:
-        """Go on with *active* alone; give the old ones."""
-        gone, self._segments = self._segments, [active]
+        """Replace all segments with *active*, and return the old ones."""
+        removed, self._segments = self._segments, [active]
         self._bases = [active.base]
         self.active = active
-        return _gone(gone)
+        return _mark_removed(removed)
 
 
-def _gone(segments: list[Segment]) -> list[Segment]:
+def _mark_removed(segments: list[Segment]) -> list[Segment]:
     for segment in segments:
         segment.gone = True
     return segments

@@ -1,8 +1,8 @@
-"""A closed segment that a start has not read again is looked at before its first use (ENGINE.md, "Recovery").
+"""Validates a closed segment on first use if startup did not scan it (ENGINE.md, "Recovery"). Event loop only.
 
-It must begin at its base or above and below the next one's, hold whole batches to the file's end, and end where the
-next one begins, or at least behind all that its indexes name. Only what the last index entry leads to is walked, header
-by header; what has to be done about it may take long (repairs.py). Loop thread only.
+Its first offset must be within its range, the file must end with a complete batch, and it must reach the next segment
+or at least the last offset in its indexes. Only the headers after the last index entry are read. A repair can be slow,
+so it goes through the RepairQueue.
 """
 
 import logging
@@ -21,7 +21,7 @@ from tierd.storage.index import OffsetIndex
 from tierd.storage.log_read import heads, is_latest
 from tierd.storage.names import Suffix
 from tierd.storage.recovery import Cut, cut_off
-from tierd.storage.remaking import Remade, RemadeIndexes
+from tierd.storage.remaking import RemadeIndexes
 from tierd.storage.segment import Segment, tail_of
 from tierd.storage.segments import Segments
 from tierd.storage.sparse import OffsetEntries
@@ -36,61 +36,63 @@ _INDEXES = (
 )
 
 
-_MOST_WALKED_BYTES = 4 * 1024 * 1024
-"""Further than this behind its last entry an index made here does not end: one that does is made again."""
+_MAX_UNINDEXED_BYTES = 4 * 1024 * 1024
+"""An index whose last entry is further than this from the end of the segment is rebuilt."""
 
 Told = Callable[[Cut | None, Gap | None], None]
-"""Of the cut and the offsets lost, once all that is done about a segment is done."""
+"""Called with the truncation and the lost offsets when a segment's repair is complete."""
 
 
 @dataclass(frozen=True, slots=True)
-class _Ending:
-    """How far a segment is good."""
+class _ValidEnd:
+    """The end of a segment's valid data."""
 
     position: int
     next_offset: int
     reason: str = ""
-    """Why it is not good to its end."""
+    """Why the segment is incomplete or corrupt; empty if it is intact."""
 
 
 def settle(context: LogContext, name: TopicPartition, segments: Segments, gaps: Gaps, at: int, told: Told) -> bool:
-    """Look at closed segment number *at*; whether all is as it was. What is torn or overlaps the next one is set aside
-    and cut, a later one that lies in it wholly is set aside; offsets lost are noted first. One that ends whole, but
-    before the next one begins, has lost nothing unless its indexes say so: compaction leaves such holes, and an adopted
-    topic may have been compacted whatever it says now.
+    """Validate the closed segment with index *at*. Return True if it is intact, and False if it was repaired.
 
-    Raises Repairing, CorruptFile, DiskFull, OSError; then it may be tried again.
+    Lost offsets are recorded first. Then a torn or overlapping tail is truncated, and later segments contained in this
+    one are quarantined. A hole before the next segment is a loss only if the indexes mention its offsets: compaction
+    leaves holes, and an adopted topic may have been compacted earlier, whatever its settings are now. Raises
+    RepairInProgress, CorruptFile, DiskFull, OSError; the call can then be retried.
     """
     first = at
-    while first and not segments[first - 1].checked and _is_hollow(context, segments, first):
-        first -= 1  # what it had may be whole there
-    return all(_settle(context, name, segments, gaps, number, told) for number in range(first, at + 1))
+    while first and not segments[first - 1].checked and _has_lost_all_batches(context, segments, first):
+        first -= 1  # the preceding segment may contain the missing records
+    return all(_validate(context, name, segments, gaps, number, told) for number in range(first, at + 1))
 
 
-def _is_hollow(context: LogContext, segments: Segments, at: int) -> bool:
-    """Asked again after each of those below it was settled: very many may follow each other."""
+def _has_lost_all_batches(context: LogContext, segments: Segments, at: int) -> bool:
+    """Return whether the segment has lost all its batches. Cached, because a long run of them is checked often."""
     segment = segments[at]
     if not segment.hollow:
-        ending = _look(context, segments, at)
+        ending = _inspect(context, segments, at)
         segment.hollow = bool(ending.reason) and not ending.position
     return segment.hollow
 
 
-def _look(context: LogContext, segments: Segments, at: int) -> "_Ending":
+def _inspect(context: LogContext, segments: Segments, at: int) -> "_ValidEnd":
     segment, stop = segments[at], segments.next_base(at)
     assert stop is not None
     context.repairs.check(segment)
-    named = _named(segment)  # before its indexes are made again
+    indexed_offset = _last_indexed_offset(segment)  # read before the indexes can be rebuilt
     ending = _ending(context, segment, stop)
-    if not ending.reason and ending.next_offset <= named < stop:
-        return replace(ending, reason=f"its indexes name offset {named}")
+    if not ending.reason and ending.next_offset <= indexed_offset < stop:
+        return replace(ending, reason=f"its indexes mention offset {indexed_offset}")
     return ending
 
 
-def _settle(context: LogContext, name: TopicPartition, segments: Segments, gaps: Gaps, at: int, told: Told) -> bool:
-    """One of which it is clear what was before it."""
-    segment, ending = segments[at], _look(context, segments, at)
-    covered = _covered(segments, at, ending.next_offset)
+def _validate(
+    context: LogContext, name: TopicPartition, segments: Segments, gaps: Gaps, at: int, on_repaired: Told
+) -> bool:
+    """Validate one segment whose predecessor needs no further validation."""
+    segment, ending = segments[at], _inspect(context, segments, at)
+    covered = _contained(segments, at, ending.next_offset)
     stop = segments.next_base(at + covered)
     assert stop is not None
     if ending.next_offset > stop:
@@ -99,7 +101,7 @@ def _settle(context: LogContext, name: TopicPartition, segments: Segments, gaps:
     if lost is not None and gaps.holds(lost):
         lost = None
     if not covered and lost is None and ending.position == segment.size_bytes:
-        if not _has_times(context, segment):
+        if not _is_time_index_valid(context, segment):
             context.indexes.renew(segment)
         segment.checked = True
         if (remade := context.indexes.unsettled(segment)) is not None:
@@ -107,18 +109,17 @@ def _settle(context: LogContext, name: TopicPartition, segments: Segments, gaps:
             segment.largest = segment.view = None
         return True
     if lost is not None:
-        facts = {"partition": str(name), "log": segment.where, "start": lost[0], "stop": lost[1]}
-        log.warning("a closed segment ends before the next one begins", extra=facts)
+        fields = {"partition": str(name), "log": segment.where, "start": lost[0], "stop": lost[1]}
+        log.warning("a closed segment ends before the next one begins", extra=fields)
         gaps.note(lost)
-    removed = [_without(context, name, segments, at) for _ in range(covered)]
-    mending = _Mending(context, name, segment, ending, lost, removed, gaps, told)
-    context.repairs.do(segment, mending.run)
+    removed = [_remove_next(context, name, segments, at) for _ in range(covered)]
+    repair = _SegmentRepair(context, name, segment, ending, lost, removed, gaps, on_repaired)
+    context.repairs.do(segment, repair.run)
     return False
 
 
-def _has_times(context: LogContext, segment: Segment) -> bool:
-    """Whether the log says what the last entry of the time index does: retention and look-ups go by that. One made from
-    the log is as good as that is."""
+def _is_time_index_valid(context: LogContext, segment: Segment) -> bool:
+    """Return whether the last time index entry matches the log; retention and time lookups depend on it."""
     if not segment.size_bytes or (indexes := context.indexes.of(segment)).offsets.from_log:
         return True
     fd = segment.handle.acquire()
@@ -128,21 +129,21 @@ def _has_times(context: LogContext, segment: Segment) -> bool:
         segment.handle.release()
 
 
-def _named(segment: Segment) -> int:
-    """The last offset that one of its index files names; one below its base when none does."""
-    found = segment.base - 1
+def _last_indexed_offset(segment: Segment) -> int:
+    """Return the last offset that either index file mentions, or base - 1 if there is none."""
+    offset = segment.base - 1
     for suffix, view, entry_bytes in _INDEXES:
         try:
             last = view(tail_of(segment.path(suffix), entry_bytes), segment.base).last
         except FileNotFoundError:
             continue
-        found = found if last is None else max(found, last.offset)
-    return found
+        offset = offset if last is None else max(offset, last.offset)
+    return offset
 
 
-def _ending(context: LogContext, segment: Segment, stop: int) -> _Ending:
+def _ending(context: LogContext, segment: Segment, stop: int) -> _ValidEnd:
     if not segment.size_bytes:
-        return _Ending(0, segment.base)
+        return _ValidEnd(0, segment.base)
     fd = segment.handle.acquire()
     try:
         size = min(os.fstat(fd).st_size, segment.size_bytes)
@@ -151,41 +152,41 @@ def _ending(context: LogContext, segment: Segment, stop: int) -> _Ending:
         except UnknownFormat:
             raise
         except CorruptFile as error:
-            return _Ending(0, segment.base, error.reason)
+            return _ValidEnd(0, segment.base, error.reason)
         if not segment.base <= first < stop:
-            return _Ending(0, segment.base, f"it begins with offset {first}")
+            return _ValidEnd(0, segment.base, f"its first offset {first} is outside its range")
         try:
             return _walk(segment, fd, size, context.indexes.of(segment).offsets)
-        except CorruptFile:  # the index leads astray, or to the very batch that is torn
+        except CorruptFile:  # the index entry is wrong, or points to the torn batch
             return _walk(segment, fd, size, context.indexes.renew(segment).offsets)
     finally:
         segment.handle.release()
 
 
-def _walk(segment: Segment, fd: int, size: int, entries: OffsetEntries) -> _Ending:
-    """Raises CorruptFile when the last of *entries* does not lead to its batch."""
+def _walk(segment: Segment, fd: int, size: int, entries: OffsetEntries) -> _ValidEnd:
+    """Scan from the last index entry to the end. Raise CorruptFile if that entry does not match its batch."""
     begin = position = entries.positions[-1] if len(entries) else 0
-    if size - begin > _MOST_WALKED_BYTES and not entries.from_log:
-        raise CorruptFile(segment.where, begin, "its index ends far before it")
+    if size - begin > _MAX_UNINDEXED_BYTES and not entries.from_log:
+        raise CorruptFile(segment.where, begin, "the index ends far before the end of the segment")
     expected = entries.relatives[-1] + entries.base if len(entries) else None
     end = segment.base
     try:
         for at, base, last, batch_bytes in heads(fd, begin, size, segment.where, segment.base):
             if expected is not None and last != expected:
-                raise CorruptFile(segment.where, at, f"the index says {expected} where the batch ends at {last}")
+                raise CorruptFile(segment.where, at, f"the index expects last offset {expected}, found {last}")
             if base < end:
-                return _Ending(position, end, f"offset {base} comes again")
+                return _ValidEnd(position, end, f"offset {base} is repeated")
             expected = None
             position, end = at + batch_bytes, last + 1
     except CorruptFile as error:
         if expected is not None or isinstance(error, UnknownFormat):
             raise
-        return _Ending(position, end, error.reason)
-    return _Ending(position, end)
+        return _ValidEnd(position, end, error.reason)
+    return _ValidEnd(position, end)
 
 
-def _ending_below(context: LogContext, segment: Segment, stop: int) -> _Ending:
-    """Before the first batch that reaches to *stop* or beyond."""
+def _ending_below(context: LogContext, segment: Segment, stop: int) -> _ValidEnd:
+    """Return the end of the last batch that is entirely below offset *stop*."""
     entries = context.indexes.of(segment).offsets
     number = entries.floor_at(stop - 1)
     position = entries.positions[number] if number >= 0 else 0
@@ -199,38 +200,39 @@ def _ending_below(context: LogContext, segment: Segment, stop: int) -> _Ending:
             end = last + 1
     finally:
         segment.handle.release()
-    return _Ending(position, end, f"offset {stop} is the next segment's")
+    return _ValidEnd(position, end, f"offset {stop} belongs to the next segment")
 
 
-def _covered(segments: Segments, at: int, end: int) -> int:
-    """How many segments after number *at* end at or below *end*: all of them is in that one, too."""
+def _contained(segments: Segments, at: int, end: int) -> int:
+    """Return how many segments after index *at* end at or below *end*, and so are contained in that segment."""
     count = 0
     while (next_end := segments.next_base(at + count + 1)) is not None and next_end <= end:
         count += 1
     return count
 
 
-def _without(context: LogContext, name: TopicPartition, segments: Segments, at: int) -> Segment:
-    """Take the segment after number *at*, which lies in it, out of the log."""
-    gone = segments.remove(at + 1)
+def _remove_next(context: LogContext, name: TopicPartition, segments: Segments, at: int) -> Segment:
+    """Remove the segment after index *at*, which duplicates part of it, from the list."""
+    duplicate = segments.remove(at + 1)
     log.warning(
-        "a segment that lies in the one before it is set aside", extra={"partition": str(name), "log": gone.where}
+        "setting aside a segment that the preceding one contains",
+        extra={"partition": str(name), "log": duplicate.where},
     )
-    context.indexes.forget(gone)
-    gone.handle.drop()
+    context.indexes.forget(duplicate)
+    duplicate.handle.drop()
     segments[at].view = None
-    return gone
+    return duplicate
 
 
-class _Mending:
-    """What has to be done about one segment: `run` in any thread, what it gives on the loop."""
+class _SegmentRepair:
+    """The repair of one segment. Call `run` in any thread, and its result on the event loop."""
 
     def __init__(
         self,
         context: LogContext,
         name: TopicPartition,
         segment: Segment,
-        ending: _Ending,
+        ending: _ValidEnd,
         lost: Gap | None,
         covered: Sequence[Segment],
         gaps: Gaps,
@@ -241,59 +243,56 @@ class _Mending:
         self._segment = segment
         self._ending = ending
         self._lost = lost
-        self._covered = covered
+        self._contained = covered
         self._gaps = gaps
-        self._told = told
+        self._on_repaired = told
         self._directory = segment.directory
-        self._waiting = context.indexes.unsettled(segment)
+        self._staged = context.indexes.unsettled(segment)
         self._inode = os.stat(segment.handle.path).st_ino
         self._torn = ending.position < segment.size_bytes
 
     def run(self) -> Callable[[], None]:
-        """Raises CorruptFile, DiskFull, OSError: then it may be tried again."""
-        for gone in self._covered:
+        """After CorruptFile, DiskFull or OSError the repair can be retried."""
+        for duplicate in self._contained:
             for suffix in (Suffix.LOG, Suffix.INDEX, Suffix.TIME_INDEX, Suffix.TXN_INDEX):
-                if (path := gone.path(suffix)).exists():
+                if (path := duplicate.path(suffix)).exists():
                     self._context.set_aside.move(self._name, path)
         self._gaps.keep()
         if not self._torn:
-            return partial(self._take_in, None, None)
-        remade = self._context.remake(self._segment, self._ending.position)
+            return partial(self._apply, None, None)
+        rebuilt = self._context.remake(self._segment, self._ending.position)
         try:
-            cut = self._cut()
+            cut = self._truncate()
         except BaseException:
-            remade.files.discard()
+            rebuilt.files.discard()
             raise
-        return partial(self._take_in, remade, cut)
+        return partial(self._apply, rebuilt, cut)
 
-    def _cut(self) -> Cut | None:
+    def _truncate(self) -> Cut | None:
         ending, context = self._ending, self._context
         position, end, reason = ending.position, ending.next_offset, ending.reason
         cut = cut_off(
             context.set_aside, context.disk, self._name, self._segment, position, end, reason, inode=self._inode
         )
-        facts = {"partition": str(self._name), "base": self._segment.base, "position": position}
-        log.warning("cut and set aside: %s", reason, extra=facts)
+        fields = {"partition": str(self._name), "base": self._segment.base, "position": position}
+        log.warning(
+            "truncated a segment and moved the removed bytes to the set-aside directory: %s", reason, extra=fields
+        )
         return cut
 
-    def _take_in(self, remade: RemadeIndexes | None, cut: Cut | None) -> None:
+    def _apply(self, rebuilt: RemadeIndexes | None, cut: Cut | None) -> None:
         segment = self._segment
         if segment.gone or segment.directory != self._directory:
-            if remade is not None:
-                remade.files.discard()
+            if rebuilt is not None:
+                rebuilt.files.discard()
             return
-        if remade is not None:
+        if rebuilt is not None:
             segment.size_bytes = self._ending.position
             segment.hints.clear()
             segment.view = segment.largest = None
         segment.checked = True
-        if remade is not None:
-            self._context.indexes.take(remade)
-        else:
-            _put(self._waiting)
-        self._told(cut, self._lost)
-
-
-def _put(files: Remade | None) -> None:
-    if files is not None:
-        files.put()
+        if rebuilt is not None:
+            self._context.indexes.take(rebuilt)
+        elif self._staged is not None:
+            self._staged.put()
+        self._on_repaired(cut, self._lost)

@@ -1,4 +1,4 @@
-"""The producer snapshot `<offset>.snapshot` (storage/FORMAT.md, "Producer snapshot"): producers below that offset."""
+"""The file `<offset>.snapshot`: the producer state below that offset (FORMAT.md, "Producer snapshot")."""
 
 import struct
 from collections.abc import Iterable
@@ -22,33 +22,33 @@ _NONE = -1
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProducerEntry:
-    """What is remembered of one producer: its last batch and its open transaction."""
+    """One producer's last batch and open transaction."""
 
     producer_id: int
     epoch: int
     last_sequence: int | None
-    """None after a transaction marker: the next batch begins anew."""
+    """None after a marker that bumped the epoch; the next batch then starts at sequence 0."""
     last_offset: int | None
     offset_delta: int
-    """Last offset minus base offset of the last batch."""
+    """The last offset delta of the last batch."""
     timestamp_ms: int
-    """Largest timestamp of the last batch."""
+    """The max timestamp of the last batch."""
     coordinator_epoch: int | None
     txn_first_offset: int | None
-    """First offset of the transaction that is open; None when none is."""
+    """The first offset of the open transaction, or None if there is none."""
 
 
 def parse_snapshot(raw: bytes | bytearray | memoryview, where: str = "") -> list[ProducerEntry]:
-    """The producers in file order (a hash table's: it means nothing). Raises CorruptFile."""
+    """Return the producers in file order, which is arbitrary. Raises CorruptFile."""
     if len(raw) < HEAD_BYTES:
-        raise CorruptFile(where, len(raw), f"a snapshot has at least {HEAD_BYTES} bytes")
+        raise CorruptFile(where, len(raw), f"truncated snapshot: expected at least {HEAD_BYTES} bytes")
     version, crc, count = _HEAD.unpack_from(raw)
     if version != _VERSION:
-        raise CorruptFile(where, 0, f"snapshot version {version}, only {_VERSION} is known")
+        raise CorruptFile(where, 0, f"unsupported snapshot version {version}: expected {_VERSION}")
     if crc != crc32c(memoryview(raw)[_CRC_START:]):
         raise CorruptFile(where, 2, "the CRC does not match")
     if len(raw) != HEAD_BYTES + count * ENTRY_BYTES:
-        raise CorruptFile(where, _CRC_START, f"{count} entries do not make {len(raw)} bytes")
+        raise CorruptFile(where, _CRC_START, f"the file size {len(raw)} does not match the entry count {count}")
     return [_entry(*fields) for fields in _ENTRY.iter_unpack(raw[HEAD_BYTES:])]
 
 
@@ -86,5 +86,5 @@ def encode_snapshot(entries: Iterable[ProducerEntry]) -> bytes:
 
 
 def open_transactions(producers: Iterable[ProducerEntry]) -> list[tuple[int, int]]:
-    """(first offset, producer id) of each, the oldest first."""
-    return sorted((one.txn_first_offset, one.producer_id) for one in producers if one.txn_first_offset is not None)
+    """Return the first offset and producer id of each open transaction, oldest first."""
+    return sorted((p.txn_first_offset, p.producer_id) for p in producers if p.txn_first_offset is not None)

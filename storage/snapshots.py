@@ -1,4 +1,4 @@
-"""The producer snapshots of one partition: which are there, the newest that is good, writing and sweeping them."""
+"""Loads, writes and deletes the producer snapshot files of one partition."""
 
 from collections.abc import Iterable
 from pathlib import Path
@@ -13,7 +13,7 @@ from tierd.storage.snapshot import encode_snapshot, parse_snapshot
 
 
 class Snapshots:
-    """`<offset>.snapshot` holds the producers of all batches below that offset. Loop thread only."""
+    """`<offset>.snapshot` holds the producer state of all batches below that offset. Event loop thread only."""
 
     def __init__(self, directory: Path, disk: Disk, offsets: Iterable[int]) -> None:
         self._directory = directory
@@ -21,7 +21,7 @@ class Snapshots:
         self._offsets = set(offsets)
 
     def rehome(self, directory: Path, disk: Disk) -> None:
-        """The same files lie in *directory* now."""
+        """Switch to the copy of the files in *directory*."""
         self._directory, self._disk = directory, disk
 
     def __contains__(self, offset: int) -> bool:
@@ -33,7 +33,7 @@ class Snapshots:
     def newest(
         self, limit: int, seen_ms: int, name: TopicPartition, set_aside: SetAside
     ) -> tuple[int, Producers] | None:
-        """The newest good one at or below *limit*, as (its offset, its state). Broken ones are set aside on the way."""
+        """Return the offset and state of the newest valid snapshot at or below *limit*. Quarantine corrupt ones."""
         for offset in sorted((o for o in self._offsets if o <= limit), reverse=True):
             path = self.path(offset)
             try:
@@ -44,7 +44,7 @@ class Snapshots:
         return None
 
     def at(self, offset: int, seen_ms: int) -> Producers | None:
-        """What the one at exactly *offset* holds; None when it is missing or broken."""
+        """Return the state in the snapshot at exactly *offset*, or None if it is missing or corrupt."""
         if offset not in self._offsets:
             return None
         path = self.path(offset)
@@ -54,16 +54,16 @@ class Snapshots:
             return None
 
     def write(self, offset: int, producers: Producers) -> None:
-        """Write or overwrite one. Not fsynced: a torn one fails its CRC, and the flush of the segment fsyncs it."""
+        """Write a snapshot without fsync. A torn one fails its CRC, and the segment's flush makes it durable."""
         self._disk.write_new(self.path(offset), encode_snapshot(producers.entries()))
         self._offsets.add(offset)
 
     def forget(self, offset: int) -> None:
-        """Its file has been renamed."""
+        """Forget a snapshot whose file has been renamed."""
         self._offsets.discard(offset)
 
     def sweep(self, keep: set[int]) -> None:
-        """Remove all but those in *keep*."""
+        """Delete all snapshots except those at the offsets in *keep*."""
         for offset in [o for o in self._offsets if o not in keep]:
             self._disk.unlink(self.path(offset))
             self._offsets.discard(offset)

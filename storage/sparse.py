@@ -1,7 +1,7 @@
-"""The sparse indexes of one segment in memory, as arrays that bisect searches in C (FORMAT.md, "Offset index").
+"""A segment's offset index and time index as in-memory arrays, and the builder that adds their entries.
 
-Readers keep them for the segments in use; the writer appends to those of the active segment and writes them out in
-one go. `index.py` and `timeindex.py` have the same formats entry by entry, for whoever looks at files.
+Arrays let `bisect` search in C. The entries of the active segment are buffered here and written in bulk.
+`format.offset_index` and `format.time_index` decode the same files entry by entry, for inspection.
 """
 
 import sys
@@ -19,18 +19,18 @@ _SWAP = sys.byteorder == "little"
 
 
 class OffsetEntries:
-    """(relative last offset of a batch, file position of that batch), both strictly ascending."""
+    """Pairs of a batch's relative last offset and file position. Both strictly ascend."""
 
     __slots__ = ("base", "from_log", "positions", "relatives", "written")
 
     def __init__(self, base: int) -> None:
         self.base = base
         self.from_log = True
-        """Made in this run from the batches themselves: where one leads nowhere, the log is broken, not the index."""
+        """Whether it was built from the batches since startup. If so, a mismatch means that the log is corrupt."""
         self.relatives = array(_U32)
         self.positions = array(_U32)
         self.written = 0
-        """How many entries the file has already."""
+        """The number of entries already written to the file."""
 
     def __len__(self) -> int:
         return len(self.relatives)
@@ -44,27 +44,27 @@ class OffsetEntries:
         self.positions.append(position)
 
     def floor_at(self, offset: int) -> int:
-        """Number of the last entry whose offset is <= *offset*; -1 when there is none."""
+        """Return the index of the last entry at or below *offset*, or -1."""
         return bisect_right(self.relatives, offset - self.base) - 1
 
     def floor_position(self, position: int) -> int:
-        """Position of the last indexed batch that starts at or before *position*; 0 when there is none."""
+        """Return the position of the last indexed batch that starts at or before *position*, or 0."""
         at = bisect_right(self.positions, position)
         return self.positions[at - 1] if at else 0
 
     def first_from(self, position: int) -> tuple[int, int] | None:
-        """(last offset, position) of the first indexed batch that starts at or after *position*; None without one."""
+        """Return the last offset and position of the first indexed batch at or after *position*, or None."""
         at = bisect_left(self.positions, position)
         return (self.relatives[at] + self.base, self.positions[at]) if at < len(self.positions) else None
 
     def go_on_with(self, other: "OffsetEntries", position: int) -> None:
-        """Take what *other* has of batches from *position* on."""
+        """Append the entries of *other* at or after *position*."""
         at = bisect_left(other.positions, position)
         self.relatives.extend(other.relatives[at:])
         self.positions.extend(other.positions[at:])
 
     def to_bytes(self, start: int = 0) -> bytes:
-        """The entries from number *start* on, as the file has them."""
+        """Encode the entries from index *start* on in the file format."""
         both = array(_U32, bytes((len(self.relatives) - start) * OFFSET_ENTRY_BYTES))
         both[0::2] = self.relatives[start:]
         both[1::2] = self.positions[start:]
@@ -83,14 +83,14 @@ class OffsetEntries:
         entries.written = len(entries)
         for name, column in (("offsets", entries.relatives), ("positions", entries.positions)):
             if not _strictly_ascending(column):
-                raise CorruptFile(where, 0, f"the {name} of its entries do not ascend")
+                raise CorruptFile(where, 0, f"the {name} in the offset index do not ascend")
         if entries.positions and entries.positions[-1] >= log_bytes:
-            raise CorruptFile(where, 0, f"an entry points at byte {entries.positions[-1]} of a log of {log_bytes}")
+            raise CorruptFile(where, 0, f"index position {entries.positions[-1]} is beyond the log's {log_bytes} bytes")
         return entries
 
 
 class TimeEntries:
-    """(timestamp, last offset of the batch that raised the segment's maximum to it), timestamps strictly ascending."""
+    """Pairs of a timestamp and the last offset of the batch that first reached it. Timestamps strictly ascend."""
 
     __slots__ = ("base", "offsets", "timestamps", "written")
 
@@ -116,18 +116,18 @@ class TimeEntries:
         return (self.timestamps[-1], self.offsets[-1]) if self.timestamps else None
 
     def go_on_with(self, other: "TimeEntries", offset: int) -> None:
-        """Take what *other* has of batches from *offset* on."""
+        """Append the entries of *other* at or after *offset*."""
         for timestamp_ms, last_offset in zip(other.timestamps, other.offsets, strict=True):
             if last_offset >= offset and (self.last is None or timestamp_ms > self.last[0]):
                 self.add(timestamp_ms, last_offset)
 
     def floor(self, timestamp_ms: int) -> int | None:
-        """Offset of the last entry whose timestamp is <= *timestamp_ms*; None when there is none."""
-        found = self.entry_at(timestamp_ms)
-        return None if found is None else found[1]
+        """Return the offset of the last entry at or before *timestamp_ms*, or None."""
+        entry = self.entry_at(timestamp_ms)
+        return None if entry is None else entry[1]
 
     def entry_at(self, timestamp_ms: int) -> tuple[int, int] | None:
-        """All of that entry."""
+        """Return the last entry at or before *timestamp_ms*, or None."""
         at = bisect_right(self.timestamps, timestamp_ms)
         return (self.timestamps[at - 1], self.offsets[at - 1]) if at else None
 
@@ -140,7 +140,7 @@ class TimeEntries:
 
     @classmethod
     def from_bytes(cls, raw: bytes, base: int, where: str, next_base: int | None) -> "TimeEntries":
-        """Parse a file that may end in zero padding. Raises CorruptFile unless its offsets lie below *next_base*."""
+        """Parse a file that may end in zero padding. Raises CorruptFile unless its offsets are below *next_base*."""
         words = _words(raw, TIME_ENTRY_BYTES, where)
         entries = cls(base)
         entries.timestamps = array(
@@ -149,17 +149,17 @@ class TimeEntries:
         entries.offsets = array(_I64, [base + relative for relative in words[2::3]])
         entries.written = len(entries)
         if not (_strictly_ascending(entries.timestamps) and _ascending(entries.offsets)):
-            raise CorruptFile(where, 0, "its entries do not ascend")
+            raise CorruptFile(where, 0, "the entries of the time index do not ascend")
         if next_base is not None and entries.offsets and entries.offsets[-1] >= next_base:
-            raise CorruptFile(where, 0, f"an entry names offset {entries.offsets[-1]}, the segment ends at {next_base}")
+            raise CorruptFile(where, 0, f"time index offset {entries.offsets[-1]} is beyond end offset {next_base}")
         return entries
 
 
 def _words(raw: bytes, entry_bytes: int, where: str) -> "array[int]":
-    """The file as 32-bit words without its zero padding (no entry is all zeros: the first batch never gets one)."""
+    """Return the file as 32-bit words without its zero padding. No real entry is all zeros."""
     torn = len(raw) % entry_bytes
     if torn:
-        raise CorruptFile(where, len(raw) - torn, f"{torn} stray bytes after the last whole entry")
+        raise CorruptFile(where, len(raw) - torn, f"{torn} stray bytes after the last complete entry")
     used = len(raw.rstrip(b"\0"))
     used += -used % entry_bytes
     words = array(_U32, raw[:used])

@@ -1,7 +1,4 @@
-"""The log starts that a data directory's checkpoint lists: durable there before anything below them goes.
-
-Loop thread only, but for `StartMove.run`.
-"""
+"""The log start offset checkpoint of a data directory."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -13,38 +10,40 @@ from tierd.storage.offset_files import OffsetFiles, PreparedFile
 
 
 class LogStarts:
-    """Of one data directory."""
+    """Makes log start offsets durable before any segment below them is deleted. Event loop thread only."""
 
     def __init__(self, files: OffsetFiles, logs: Mapping[TopicPartition, Log]) -> None:
         self._files = files
         self._logs = logs
         self._durable: dict[TopicPartition, int] = {}
         self._moving: dict[TopicPartition, int] = {}
-        """On their way to the disk: what is written meanwhile must not fall behind them."""
+        """Offsets that are being written. A concurrent checkpoint must not contain lower ones."""
         self.kept: Mapping[TopicPartition, int] = {}
-        """Rows of partitions that are not opened."""
+        """The entries of partitions that are not loaded, which are preserved."""
 
     def rows(self) -> dict[TopicPartition, int]:
-        """Log starts that must be listed: those of tiered partitions, those inside a segment, and those that move."""
-        rows = {tp: found.log_start for tp, found in self._logs.items() if found.start_must_be_kept}
+        """Return the offsets to checkpoint: those of tiered partitions, inside a segment, or being advanced."""
+        rows = {
+            tp: partition_log.log_start for tp, partition_log in self._logs.items() if partition_log.start_must_be_kept
+        }
         for tp, start in self._moving.items():
             rows[tp] = max(start, rows.get(tp, start))
         return rows
 
     def know(self, rows: Mapping[TopicPartition, int]) -> None:
-        """The file lists *rows*, durably."""
+        """Record that the file durably contains *rows*."""
         self._durable = dict(rows)
 
     def lists(self, tp: TopicPartition, start: int) -> bool:
         return self._durable.get(tp) == start
 
     def forget(self, tp: TopicPartition) -> None:
-        """The partition has left the directory."""
+        """Forget a partition that was deleted or moved."""
         self._durable.pop(tp, None)
         self._moving.pop(tp, None)
 
     def persist(self, tp: TopicPartition, start: int) -> None:
-        """Make it durable here and now; at once when it is already. Raises DiskFull, OSError."""
+        """Synchronously checkpoint *start* unless it is already durable. Raises DiskFull, OSError."""
         if self.lists(tp, start):
             return
         rows = self.rows() | {tp: start}
@@ -52,7 +51,7 @@ class LogStarts:
         self.know(rows)
 
     def move(self, targets: Mapping[TopicPartition, int]) -> "StartMove":
-        """Begin to make *targets* durable, which are not below what is; one move at a time."""
+        """Start checkpointing *targets*, which must not be below the current offsets. One update at a time."""
         assert not self._moving
         self._moving = dict(targets)
         return StartMove(self, dict(targets), self._prepare(self.rows()))
@@ -62,7 +61,7 @@ class LogStarts:
 
     def moved(self, targets: Mapping[TopicPartition, int], *, durable: bool) -> None:
         for tp, start in targets.items():
-            if self._moving.pop(tp, None) is not None:  # else it has left the directory meanwhile
+            if self._moving.pop(tp, None) is not None:  # otherwise the partition was deleted or moved meanwhile
                 self._durable.pop(tp, None)
                 if durable:
                     self._durable[tp] = start
@@ -70,14 +69,14 @@ class LogStarts:
 
 @dataclass(frozen=True, slots=True)
 class StartMove:
-    """`run` in any thread, then `ended` on the loop, whatever has come of it."""
+    """A pending checkpoint write. Call `run` in any thread, then `ended` on the event loop, even after an error."""
 
     starts: LogStarts
     targets: Mapping[TopicPartition, int]
     file: PreparedFile
 
     def run(self) -> None:
-        """Durable when it returns. Raises DiskFull, OSError."""
+        """Durably write the checkpoint. Raises DiskFull, OSError."""
         self.file.write()
 
     def ended(self, *, durable: bool) -> None:

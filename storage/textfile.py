@@ -1,4 +1,5 @@
-"""What Kafka's two kinds of checkpoint share: a version line, a line that counts, then as many rows."""
+"""Kafka's text checkpoints: offsets by partition, and leader epochs (FORMAT.md, "Checkpoints"). Both have a version
+line, a row count and the rows."""
 
 from collections.abc import Iterable, Iterator
 
@@ -16,7 +17,7 @@ def parse_rows(raw: bytes, fields: int, where: str) -> Iterator[tuple[int, list[
     """
     lines = raw.splitlines(keepends=True)
     if len(lines) < 2 or not raw.endswith(LINE_ENDS) or lines[0].strip() != _VERSION.encode():
-        raise CorruptFile(where, 0, "it does not begin with version 0 and a count, or its last line has no end")
+        raise CorruptFile(where, 0, "expected version 0, a row count, and a newline at the end of the file")
     count, rows = lines[1].strip(), lines[2:]
     if count != str(len(rows)).encode():
         raise CorruptFile(where, len(lines[0]), f"the count {count[:40]!r} does not match {len(rows)} rows")
@@ -24,18 +25,18 @@ def parse_rows(raw: bytes, fields: int, where: str) -> Iterator[tuple[int, list[
     for line in rows:
         words = [word.decode("utf-8", "replace") for word in line.split()]
         if len(words) != fields:
-            raise CorruptFile(where, position, f"a row needs {fields} words, got {line[:300].rstrip()!r}")
+            raise CorruptFile(where, position, f"expected {fields} fields in a row, got {line[:300].rstrip()!r}")
         yield position, words
         position += len(line)
 
 
 def encode_rows(rows: Iterable[str]) -> bytes:
-    found = list(rows)
-    return "".join(f"{line}\n" for line in (_VERSION, str(len(found)), *found)).encode()
+    lines = list(rows)
+    return "".join(f"{line}\n" for line in (_VERSION, str(len(lines)), *lines)).encode()
 
 
 def number(word: str, position: int, where: str) -> int:
-    """A decimal number of at most 64 bits. Raises CorruptFile."""
+    """Parse a non-negative decimal int64. Raises CorruptFile."""
     if not word.isascii() or not word.isdigit() or len(word) > 19 or int(word) >= 2**63:
         raise CorruptFile(where, position, f"{word[:40]!r} is not a number")
     return int(word)

@@ -1,7 +1,5 @@
-"""The time index `.timeindex` (storage/FORMAT.md, "Time index"): the largest timestamp so far and where it came.
-
-An entry (t, o) says: no record up to offset o is later than t. Zeros after the last entry are room.
-"""
+"""The time index file `.timeindex` (FORMAT.md, "Time index"). An entry (t, o) means that no record up to offset o has a
+timestamp after t. Trailing zeros are preallocated space."""
 
 import struct
 from bisect import bisect_right
@@ -9,7 +7,7 @@ from dataclasses import dataclass
 
 from tierd.storage.index import IndexView, Raw
 
-_ENTRY = struct.Struct(">qi")  # timestamp, last offset of the batch that brought it - segment base
+_ENTRY = struct.Struct(">qi")  # timestamp, last offset of its batch - segment base
 ENTRY_BYTES = 12
 assert _ENTRY.size == ENTRY_BYTES
 
@@ -22,8 +20,7 @@ class TimeEntry:
 
 
 class TimeIndex(IndexView[TimeEntry]):
-    """Nothing is checked in a look-up: `parse_time_index` does that. `last` of a closed segment is its largest
-    timestamp."""
+    """Lookups do not validate the index; `parse_time_index` does. In a closed segment, `last` has the maximum."""
 
     entry_bytes = ENTRY_BYTES
 
@@ -37,11 +34,8 @@ class TimeIndex(IndexView[TimeEntry]):
         return entry.timestamp_ms > before.timestamp_ms and entry.offset > before.offset
 
     def floor(self, timestamp_ms: int) -> TimeEntry | None:
-        """The last entry at *timestamp_ms* or before it; None: search from the segment's base.
-
-        The first record that late is in the batch which ends at the entry's offset, or behind it: the search must
-        begin with that batch, not after it.
-        """
+        """Return the last entry at or before *timestamp_ms*, or None to search from the start of the segment. The
+        search must include the batch that ends at the entry's offset, because it may hold the wanted record."""
         i = bisect_right(range(self.count), timestamp_ms, key=self._timestamp)
         return self[i - 1] if i else None
 
@@ -51,7 +45,7 @@ class TimeIndex(IndexView[TimeEntry]):
 
 
 def parse_time_index(raw: Raw, base: int, where: str = "") -> list[TimeEntry]:
-    """All entries, checked: whole, ascending in time and offset. Raises CorruptFile."""
+    """Return all entries. Raise CorruptFile unless they are complete and ascend in timestamp and offset."""
     return TimeIndex(raw, base).checked(where)
 
 

@@ -1,8 +1,7 @@
-"""Finding records by time in the local log (ENGINE.md, "Read").
+"""Finds records by timestamp in the local log, for ListOffsets (ENGINE.md, "Time lookups").
 
-The loop knows the segments and where in them to look; reading through batches and records may take long, so it is cut
-out as Scans that any thread may run. Unlike Kafka the search goes on when the first segment that might have the record
-has none: compaction empties segments.
+The event loop selects the file ranges. Reading them can be slow, so each is yielded as a TimestampScan that any thread
+may run. Unlike Kafka, the search continues if the first candidate segment has no match, as after compaction.
 """
 
 import os
@@ -25,14 +24,13 @@ from tierd.storage.segments import Segments
 
 Result = TypeVar("Result")
 Found = tuple[int, int]
-"""Offset and timestamp of a record."""
 Batches = Iterator[tuple[BatchHeader, Callable[[], bytes]]]
 """Each header with a function that reads the batch."""
 
 
 @dataclass(frozen=True, slots=True)
 class Scan:
-    """A part of a `.log` to read through. It has a descriptor of its own: close it, whether it was run or not."""
+    """A range of a `.log` to search. It owns a file descriptor, so close it even if it was never run."""
 
     fd: int
     begin: int
@@ -41,7 +39,7 @@ class Scan:
     look: Callable[[Batches], Found | None]
 
     def run(self) -> Found | None:
-        """Any thread. Raises CorruptFile, OSError."""
+        """Safe in any thread. Raises CorruptFile, OSError."""
         return self.look(self._batches())
 
     def close(self) -> None:
@@ -54,11 +52,11 @@ class Scan:
 
 
 Search = Generator[Scan, Found | None, Result]
-"""Gives scans, takes what they have found, returns the result. Loop thread only. Raises CorruptFile, OSError."""
+"""Yields scans, is sent their results, and returns the answer. Event loop thread only. Raises CorruptFile, OSError."""
 
 
 class TimeLookup:
-    """Loop thread only."""
+    """Builds timestamp searches over the segments of one log. Event loop thread only."""
 
     def __init__(self, segments: Segments, indexes: IndexCache, reader: LogReader) -> None:
         self._segments = segments
@@ -66,9 +64,9 @@ class TimeLookup:
         self._reader = reader
 
     def first_at(self, timestamp_ms: int, start: int, stop: int) -> Search[Found | None]:
-        """The first record in [start, stop) with a timestamp >= *timestamp_ms*."""
+        """Find the first record in [start, stop) with a timestamp >= *timestamp_ms*."""
         checks = plan_checks(self._times(start, stop), timestamp_ms)
-        for segment in self._from(start, stop):
+        for segment in self._segments_in(start, stop):
             yield from self._find_hidden(segment, checks.get(segment.base))
             largest = segment.largest_timestamp()
             if segment.hidden_ms is not None and segment.hidden_ms >= max(timestamp_ms, 0):
@@ -83,12 +81,12 @@ class TimeLookup:
         return None
 
     def largest(self, start: int, stop: int) -> Search[Found | None]:
-        """The earliest record in [start, stop) that has the largest timestamp of the local log, if any."""
+        """Find the earliest record in [start, stop) that has the largest timestamp of the local log."""
         best: Found | None = None
         times = list(self._times(start, None))
-        indexed_ms = max((one.largest_timestamp_ms or 0 for one in times), default=0)
+        indexed_ms = max((entry.largest_timestamp_ms or 0 for entry in times), default=0)
         checks = plan_checks(times, indexed_ms + 1)
-        for segment in self._from(start, None):
+        for segment in self._segments_in(start, None):
             yield from self._find_hidden(segment, checks.get(segment.base))
             if start <= segment.base and segment.hidden_ms in (None, NO_TIMESTAMP):
                 largest = segment.largest_timestamp()
@@ -107,7 +105,7 @@ class TimeLookup:
         return found
 
     def _times(self, start: int, stop: int | None) -> Iterator[SegmentTimes]:
-        for segment in self._from(start, stop):
+        for segment in self._segments_in(start, stop):
             largest = segment.largest_timestamp()
             yield SegmentTimes(segment.base, segment.size_bytes, largest and largest[0], segment.append_ms)
 
@@ -124,8 +122,8 @@ class TimeLookup:
         offsets = segment.builder.offsets if segment.builder is not None else self._indexes.of(segment).offsets
         return segment.base + (offsets.relatives[-1] if len(offsets) else 0)
 
-    def _from(self, start: int, stop: int | None) -> Iterator[Segment]:
-        """Segments from the one that holds *start* on, below *stop*. While a scan runs others may come and go."""
+    def _segments_in(self, start: int, stop: int | None) -> Iterator[Segment]:
+        """Yield the segments that overlap [start, stop). The list may change between steps, while a scan runs."""
         at: int | None = start
         while at is not None and (stop is None or at < stop):
             number = self._segments.find(at)
@@ -135,12 +133,12 @@ class TimeLookup:
             yield self._segments[number]
 
     def _floor(self, segment: Segment, timestamp_ms: int) -> int:
-        """An offset below which no record of *segment* is as late as *timestamp_ms*, but for the batch it ends."""
-        found = self._entry(segment, timestamp_ms)
-        if found is not None and not self._reader.has_time(segment, found):
+        """Return an offset in the earliest batch that may have a timestamp >= *timestamp_ms*."""
+        entry = self._entry(segment, timestamp_ms)
+        if entry is not None and not self._reader.has_time(segment, entry):
             self._indexes.renew(segment)
-            found = self._entry(segment, timestamp_ms)
-        return segment.base if found is None or self._lacks_max_timestamp(segment, found[1]) else found[1]
+            entry = self._entry(segment, timestamp_ms)
+        return segment.base if entry is None or self._lacks_max_timestamp(segment, entry[1]) else entry[1]
 
     def _lacks_max_timestamp(self, segment: Segment, offset: int) -> bool:
         """Whether the header of the batch at *offset* lacks it, which makes its time index entry meaningless."""
@@ -157,12 +155,12 @@ class TimeLookup:
         times = segment.builder.times if segment.builder is not None else self._indexes.of(segment).times
         return times.entry_at(timestamp_ms)
 
-    def _scan(self, segment: Segment, offset: int, look: Callable[[Batches], Found | None]) -> Scan:
-        """From the batch that holds *offset* on to the segment's end."""
+    def _scan(self, segment: Segment, offset: int, search: Callable[[Batches], Found | None]) -> Scan:
+        """Return a scan from the batch that contains *offset* to the end of the segment."""
         fd = segment.handle.acquire()
         try:
             begin = self._reader.locate(segment, fd, offset) if segment.size_bytes else 0
-            return Scan(os.dup(fd), begin, segment.size_bytes, segment.where, look)
+            return Scan(os.dup(fd), begin, segment.size_bytes, segment.where, search)
         finally:
             segment.handle.release()
 
@@ -180,12 +178,12 @@ def _first_at(timestamp_ms: int, start: int, stop: int, where: str, batches: Bat
 
 
 def _largest_from(start: int, where: str, batches: Batches) -> Found | None:
-    """(largest timestamp at or above offset *start*, last offset of the first batch that has it)."""
+    """Return the largest timestamp at or after offset *start*, and the last offset of the first batch with it."""
     best: Found | None = None
     for header, read in batches:
         if header.base_offset < start:
             records = iter_records(read(), header, where)
-            timestamp_ms = max((one.timestamp_ms for one in records if one.offset >= start), default=NO_TIMESTAMP)
+            timestamp_ms = max((r.timestamp_ms for r in records if r.offset >= start), default=NO_TIMESTAMP)
         else:
             timestamp_ms = max_timestamp_of(header, read)
         if timestamp_ms > (NO_TIMESTAMP if best is None else best[0]):

@@ -1,6 +1,7 @@
-"""Two-step removal: a file gets `.deleted` behind its name at once and leaves the disk after a while.
+"""Deletes segment files in two steps: rename to `.deleted` at once, and unlink after a delay.
 
-Readers keep their descriptors; whoever looked a name up just before still finds its bytes. `empty` may run in a thread.
+Readers keep their descriptors, and one that has just resolved a name can still find the data. `empty` may run in a
+thread.
 """
 
 from collections import deque
@@ -23,8 +24,8 @@ class Trash:
         return len(self._waiting)
 
     def throw(self, segments: Iterable[Segment], delay_ms: int) -> None:
-        """Rename the files of *segments*, oldest first: after a crash those that are left have no hole among them
-        (the journals of ext4, XFS and btrfs keep the order of renames within a folder). Raises OSError."""
+        """Rename the files of *segments*, oldest first, so that a crash leaves no hole: the journals of ext4, XFS and
+        btrfs preserve the order of renames within a directory. Raises OSError."""
         due_ms = self._clock.monotonic_ms() + delay_ms
         for segment in segments:
             for path in segment.files():
@@ -32,7 +33,7 @@ class Trash:
             segment.handle.drop()
 
     def throw_files(self, paths: Iterable[Path], delay_ms: int) -> None:
-        """Rename *paths* in this order; those that are not there are passed over. Raises OSError."""
+        """Rename *paths* in order, skipping those that do not exist. Raises OSError."""
         due_ms = self._clock.monotonic_ms() + delay_ms
         for path in paths:
             self._mark(path, due_ms)
@@ -46,7 +47,7 @@ class Trash:
         self._waiting.append((due_ms, marked))
 
     def empty(self, *, all_of_it: bool = False) -> int:
-        """Unlink what has waited long enough; give the number of files."""
+        """Unlink the files whose delay has passed, and return their number."""
         now_ms, count = self._clock.monotonic_ms(), 0
         for _ in range(len(self._waiting)):
             due_ms, path = self._waiting.popleft()

@@ -1,8 +1,7 @@
-"""Which segments of a log have a `.txnindex`, and what is in it, listed in the state directory.
+"""An inventory, in the state directory, of which segments have a `.txnindex` and of its checksum.
 
-A segment without aborts has none, so one that vanishes leaves no trace in the log's directory but the batches
-themselves, nor does an entry that is cut off, or one whose producer is another. With the list a start finds it out, and
-the index is made again on first use (`txn_rebuild.py`).
+A segment without aborts has no such file, so the partition directory cannot reveal that one is missing, truncated or
+altered. Startup detects this with the inventory, and the index is rebuilt on first use (`txn_index_rebuild`).
 """
 
 import json
@@ -25,32 +24,32 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Listed:
-    """What the index had counts only for a log of that size: of one cleaned since it may be another."""
+    """Valid only while the `.log` has `log_bytes`, since compaction changes the index. The field order is stored."""
 
     log_bytes: int
     index_bytes: int
     crc: int
-    """CRC-32 of the index."""
+    """The CRC-32 of the index file."""
 
 
 _FIELDS = len(fields(Listed))
 
 
 class TxnListed:
-    """The list of one log. Loop thread only, save what `update` gives."""
+    """The inventory of one log. Event loop thread only, except for the function that `update` returns."""
 
     def __init__(self, path: Path, disk: Disk) -> None:
         self._path = path
         self._disk = disk
         self._lock = threading.Lock()
         self._listed = _load(path)
-        """As the file has them; None: not known."""
+        """The stored entries. None means that the checksum is unknown."""
         self._wanted: Mapping[int, Segment] = {}
         self.bases = frozenset(self._listed)
-        """Of the segments that are listed, or are about to be."""
+        """The base offsets of the segments that are in the inventory or are about to be saved."""
 
     def misses(self, segment: Segment) -> bool:
-        """Whether the index that it has had does not lie there; an empty one tells by itself. Raises OSError."""
+        """Return whether the segment's index is missing or altered. An empty one is detected when it is read."""
         if not segment.has_txn_index:
             return segment.base in self.bases
         known, raw = self._listed.get(segment.base), segment.path(Suffix.TXN_INDEX).read_bytes()
@@ -59,16 +58,16 @@ class TxnListed:
         return (known.index_bytes, known.crc) != (len(raw), crc32(raw))
 
     def update(self, segments: Iterable[Segment], *, anew: bool = False) -> Callable[[], None] | None:
-        """List those of *segments* that have an index and no others: what makes that durable, in any thread; None when
-        they are listed already. *anew*: what is in them may have changed, too."""
-        wanted = {one.base: one for one in segments if one.has_txn_index}
+        """Set the inventory to those *segments* that have an index. Return a function that saves it in any thread, or
+        None if nothing changed. With *anew*, all checksums are recomputed."""
+        wanted = {segment.base: segment for segment in segments if segment.has_txn_index}
         if wanted.keys() == self.bases and not (anew and wanted):
             return None
         self.bases, self._wanted = frozenset(wanted), wanted
         return partial(self._save, anew)
 
-    def _looked_at(self, segment: Segment, known: Listed | None) -> Listed | None:
-        """*known* while the log is the same; what the list says when a file is not there now."""
+    def _checksum(self, segment: Segment, known: Listed | None) -> Listed | None:
+        """Return *known* if the log's size is unchanged, the stored entry if a file is missing, or a new checksum."""
         if known is not None and known.log_bytes == segment.size_bytes:
             return known
         try:
@@ -78,41 +77,45 @@ class TxnListed:
             return self._listed.get(segment.base)
 
     def forget(self) -> None:
-        """The log is gone."""
+        """Delete the inventory file of a deleted log."""
         try:
             if self._path.exists():
                 self._disk.unlink(self._path)
         except OSError as error:
-            log.warning("a list that nobody needs stays", extra={"file": str(self._path), "why": str(error)})
+            log.warning(
+                "cannot delete the transaction index inventory", extra={"file": str(self._path), "why": str(error)}
+            )
 
     def _save(self, anew: bool) -> None:
-        """A list that cannot be written is tried again with the next change: without it all is as in Kafka."""
+        """After a write error, the next change retries. Without an inventory, tierd merely behaves like Kafka."""
         with self._lock:
             try:
                 known = {} if anew else self._listed
-                listed = {base: self._looked_at(one, known.get(base)) for base, one in self._wanted.items()}
+                listed = {base: self._checksum(segment, known.get(base)) for base, segment in self._wanted.items()}
                 if listed != self._listed:
                     make_folder(self._disk, self._path.parent)
-                    publish(self._disk, self._path, _encoded(listed))
+                    publish(self._disk, self._path, _encode(listed))
                     self._listed = listed
             except (DiskFull, OSError) as error:
-                log.warning("transaction indexes are not listed", extra={"file": str(self._path), "why": str(error)})
+                log.warning(
+                    "cannot save the transaction index inventory", extra={"file": str(self._path), "why": str(error)}
+                )
 
 
-def _encoded(listed: Mapping[int, Listed | None]) -> bytes:
-    """A row for each segment: its base, then what else is known."""
+def _encode(listed: Mapping[int, Listed | None]) -> bytes:
+    """Encode one row per segment: its base offset, followed by the checksum fields if they are known."""
     return json.dumps(
-        [[base, *(astuple(one) if one is not None else ())] for base, one in sorted(listed.items())]
+        [[base, *(astuple(entry) if entry is not None else ())] for base, entry in sorted(listed.items())]
     ).encode()
 
 
 def _load(path: Path) -> dict[int, Listed | None]:
-    """Lists of bases alone were written once, too."""
+    """Also accept the older format, which is a list of base offsets."""
     try:
         rows = [row if isinstance(row, list) else [row] for row in json.loads(path.read_bytes())]
         return {int(base): Listed(*map(int, rest)) if len(rest) == _FIELDS else None for base, *rest in rows}
     except FileNotFoundError:
         return {}
     except (ValueError, TypeError) as error:
-        log.warning("the list of transaction indexes is not readable", extra={"file": str(path), "why": str(error)})
+        log.warning("ignoring a corrupt transaction index inventory", extra={"file": str(path), "why": str(error)})
         return {}

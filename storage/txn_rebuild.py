@@ -1,8 +1,5 @@
-"""A transaction index made again from the log: which aborted transactions end in a segment.
-
-Only headers and markers are read. Where the transactions began that were open at the segment's start tells the newest
-producer snapshot at or below it, and what lies between the two.
-"""
+"""Rebuilds a segment's `.txnindex` from its batch headers and markers. The transactions that were open at its base
+offset come from the newest earlier producer snapshot and the batches after that."""
 
 import logging
 import os
@@ -27,38 +24,40 @@ log = logging.getLogger(__name__)
 
 
 def find_aborted(directory: Path, base: int, size_bytes: int) -> list[AbortedEntry]:
-    """What the `.txnindex` of the segment at *base* of *size_bytes* must hold. Any thread. Raises OSError, and
-    CorruptFile when the log is broken, or when no snapshot tells of what has left the disk."""
+    """Return the entries that the `.txnindex` of the segment at *base* must contain. Safe in any thread. Raises
+    OSError, and CorruptFile if the log is corrupt or no snapshot covers the segments that are no longer local."""
     producers = _producers_at(directory, base)
-    return list(_advance(producers, directory / segment_file(base, Suffix.LOG), size_bytes, base))
+    return list(_replay(producers, directory / segment_file(base, Suffix.LOG), size_bytes, base))
 
 
 def _producers_at(directory: Path, base: int) -> Producers:
     files = [file for name in os.listdir(directory) if (file := parse_segment_file(name)) and file.mark is Mark.NONE]
     logs = sorted(file.offset for file in files if file.suffix is Suffix.LOG and file.offset < base)
-    offset, producers = _newest(directory, [file.offset for file in files if file.suffix is Suffix.SNAPSHOT], base)
+    offset, producers = _load_newest_snapshot(
+        directory, [file.offset for file in files if file.suffix is Suffix.SNAPSHOT], base
+    )
     if offset is None and (logs or [base])[0] > 0:
-        raise CorruptFile(str(directory), 0, f"no producer snapshot tells which transactions were open at {base}")
+        raise CorruptFile(str(directory), 0, f"no producer snapshot shows the open transactions at offset {base}")
     for at, next_base in zip(logs, [*logs, base][1:], strict=True):
         if next_base > (offset or 0):
             path = directory / segment_file(at, Suffix.LOG)
-            for _ in _advance(producers, path, path.stat().st_size, offset or 0):
+            for _ in _replay(producers, path, path.stat().st_size, offset or 0):
                 pass
     return producers
 
 
-def _newest(directory: Path, offsets: list[int], limit: int) -> tuple[int | None, Producers]:
-    for offset in sorted((one for one in offsets if one <= limit), reverse=True):
+def _load_newest_snapshot(directory: Path, offsets: list[int], limit: int) -> tuple[int | None, Producers]:
+    for offset in sorted((candidate for candidate in offsets if candidate <= limit), reverse=True):
         path = directory / segment_file(offset, Suffix.SNAPSHOT)
         try:
             return offset, Producers.from_entries(parse_snapshot(path.read_bytes(), str(path)), 0)
         except (CorruptFile, FileNotFoundError):
-            continue  # the older ones tell the same with more of the log
+            continue  # an older snapshot gives the same result after a longer replay
     return None, Producers()
 
 
-def _advance(producers: Producers, path: Path, size_bytes: int, start: int) -> Iterator[AbortedEntry]:
-    """Take the segment's batches from offset *start* on into *producers*; the transactions that are aborted there."""
+def _replay(producers: Producers, path: Path, size_bytes: int, start: int) -> Iterator[AbortedEntry]:
+    """Apply the segment's batches from offset *start* on to *producers*, and yield the aborted transactions."""
     with path.open("rb", buffering=0) as file:
         fd = file.fileno()
         for position, base, _, size in heads(fd, 0, size_bytes, str(path)):
@@ -73,9 +72,9 @@ def _advance(producers: Producers, path: Path, size_bytes: int, start: int) -> I
 
 
 def remake_aborted(disk: Disk, set_aside: SetAside, segment: Segment, why: CorruptFile) -> RemadeAborted:
-    """What is to take the place of the `.txnindex` of a closed segment, which *why* is no good and is set aside. Any
-    thread. Raises DiskFull, OSError, and CorruptFile as `find_aborted`: then nothing has changed."""
-    log.warning("a transaction index is wrong, rebuilding it", extra={"log": segment.where, "why": why.reason})
+    """Quarantine a closed segment's `.txnindex`, which *why* describes as invalid, and stage a rebuilt one. Safe in any
+    thread. After DiskFull, OSError or CorruptFile the segment is unchanged."""
+    log.warning("rebuilding a corrupt transaction index", extra={"log": segment.where, "why": why.reason})
     entries = AbortedEntries(find_aborted(segment.directory, segment.base, segment.size_bytes))
     path = segment.path(Suffix.TXN_INDEX)
     if path.exists():

@@ -1,7 +1,5 @@
-"""The transaction index `.txnindex` (storage/FORMAT.md, "Transaction index"): aborted transactions, by marker.
-
-It lies beside the segment that holds the marker; a segment without aborts has no such file.
-"""
+"""The transaction index file `.txnindex`, which lists the aborted transactions whose marker is in a segment (FORMAT.md,
+"Transaction index"). A segment without aborts has no such file."""
 
 import struct
 from collections.abc import Iterable
@@ -21,21 +19,23 @@ class AbortedEntry:
     first_offset: int
     marker_offset: int
     last_stable: int
-    """First offset of the oldest transaction still open after this marker, else the offset after the marker."""
+    """The first offset of the oldest transaction still open after this marker, or else the offset after the marker."""
 
 
 def parse_txn_index(raw: bytes | bytearray | memoryview, where: str = "") -> list[AbortedEntry]:
-    """All entries in marker order. Raises CorruptFile for stray bytes, another version or markers out of order."""
+    """Return all entries. Raise CorruptFile for stray bytes, an unknown version or markers out of order."""
     torn = len(raw) % ENTRY_BYTES
     if torn:
-        raise CorruptFile(where, len(raw) - torn, f"{torn} stray bytes after the last whole entry")
+        raise CorruptFile(where, len(raw) - torn, f"{torn} stray bytes after the last complete entry")
     entries: list[AbortedEntry] = []
     for i, (version, producer_id, first, marker, stable) in enumerate(_ENTRY.iter_unpack(raw)):
         at = i * ENTRY_BYTES
         if version != _VERSION:
-            raise CorruptFile(where, at, f"entry version {version}, only {_VERSION} is known")
+            raise CorruptFile(where, at, f"unsupported entry version {version}: expected {_VERSION}")
         if first > marker or (entries and marker <= entries[-1].marker_offset):
-            raise CorruptFile(where, at, f"transaction from {first} ended by the marker at {marker}")
+            raise CorruptFile(
+                where, at, f"the entry with first offset {first} and marker offset {marker} is out of order"
+            )
         entries.append(AbortedEntry(producer_id, first, marker, stable))
     return entries
 

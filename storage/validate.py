@@ -1,7 +1,4 @@
-"""What a batch must be before it enters the log (ENGINE.md, "Append").
-
-Everything is checked in place, in the buffer that the batch came in. Pure: no file, no clock.
-"""
+"""Validates a produced batch in place before it is appended (ENGINE.md, "Append"). There is no I/O here."""
 
 import struct
 
@@ -23,9 +20,9 @@ _LENGTH = struct.Struct(">8xi4xb")  # length, magic
 _I64 = struct.Struct(">q")
 _U32 = struct.Struct(">I")
 _MAX_CODEC = max(Codec)
-_MOST_I64 = 2**63 - 1
-_LEAST_RECORD_BYTES = 7
-"""Length, attributes, time and offset deltas, no key, no value, no headers: a byte each."""
+_MAX_I64 = 2**63 - 1
+_MIN_RECORD_BYTES = 7
+"""One byte each for the length, attributes, timestamp delta, offset delta, key, value and header count."""
 
 
 def check_batch(
@@ -37,87 +34,90 @@ def check_batch(
     where: str,
     looking: Looking = look_at,
 ) -> BatchHeader:
-    """The header of the one batch in *records*, which may be followed by less than a batch.
+    """Validate the single batch in *records* and return its header. Trailing bytes shorter than a batch are ignored.
 
-    *internal* batches come from tierd itself: control batches, transactions and any size are fine. Under
-    `tierd.validate.records=full` and in compacted topics every record is decoded, as it is when the header's timestamps
-    are missing or out of range; a wrong largest timestamp is then corrected in place.
-    Raises the errors of tierd.storage.errors, and what *looking* at the records raises.
+    *internal* batches come from tierd itself and may be control batches or of any size. Every record is decoded with
+    `tierd.validate.records=full`, in compacted topics, and if the header's timestamps are missing or out of range; a
+    wrong max timestamp is then corrected in place. Raises AppendRefused and the errors of *looking*.
     """
-    header = _framed(records)
+    header = _check_framing(records)
     if not internal:
         _check_client_batch(records, header, settings)
     elif not check_crc(records, 0, header.size_bytes):
         raise CorruptBatch(f"{where}: the CRC of the batch does not match")
-    look = _look_for(header, settings, now_ms, internal=internal, where=where)
-    if look is not None:
-        verdict = looking(records, header, look)
-        verdict.check()
-        largest_ms = verdict.largest_ms
+    checks = _required_checks(header, settings, now_ms, internal=internal, where=where)
+    if checks is not None:
+        result = looking(records, header, checks)
+        result.check()
+        largest_ms = result.largest_ms
         create_time = settings.message_timestamp_type == "CreateTime"
         if create_time and largest_ms is not None and largest_ms != header.max_timestamp_ms:
-            _put_largest_timestamp(records, header, largest_ms)
+            _set_max_timestamp(records, header, largest_ms)
     return header
 
 
-def _look_for(header: BatchHeader, settings: TopicSettings, now_ms: int, *, internal: bool, where: str) -> Look | None:
-    """What the records must be looked at for. The header's own times decide whether theirs are in question."""
+def _required_checks(
+    header: BatchHeader, settings: TopicSettings, now_ms: int, *, internal: bool, where: str
+) -> Look | None:
+    """Return the record-level checks that the settings and the header's timestamps call for, or None."""
     between: tuple[int, ...] = ()
     if settings.message_timestamp_type == "CreateTime":
-        most = now_ms + settings.message_timestamp_after_max_ms
+        max_ms = now_ms + settings.message_timestamp_after_max_ms
         before_ms = settings.message_timestamp_before_max_ms
-        least = now_ms - (_MOST_I64 if before_ms is None else before_ms)
+        min_ms = now_ms - (_MAX_I64 if before_ms is None else before_ms)
         # A missing or impossible max timestamp (Sarama up to 1.45.0 sends -1) fails this test too.
-        if not (least <= header.base_timestamp_ms <= header.max_timestamp_ms <= most and header.max_timestamp_ms >= 0):
-            between = (least, most)
+        if not (
+            min_ms <= header.base_timestamp_ms <= header.max_timestamp_ms <= max_ms and header.max_timestamp_ms >= 0
+        ):
+            between = (min_ms, max_ms)
     compacted = settings.compacted and not internal
     decode = compacted or (not internal and settings.tierd_validate_records == "full")
     return Look(where, between, decode, compacted) if between or decode else None
 
 
-def _framed(records: memoryview) -> BatchHeader:
-    """The header of the first batch, once it is clear that there is one and no second."""
+def _check_framing(records: memoryview) -> BatchHeader:
+    """Check that *records* contains exactly one v2 batch, and return its header."""
     size = records.nbytes
     if size < HEADER_BYTES:
         raise InvalidRecord(f"a record batch has at least {HEADER_BYTES} bytes, got {size}")
     length, magic = _LENGTH.unpack_from(records)
     if magic != MAGIC:
         if 0 <= magic < MAGIC:
-            raise InvalidRecord(f"record format magic {magic} is no longer written, only {MAGIC}")
+            raise InvalidRecord(f"message format v{magic} is not accepted for writes; use v{MAGIC}")
         raise CorruptBatch(f"Invalid magic found in record: {magic}")
     batch_bytes = length + LENGTH_END
     if batch_bytes > size:
-        raise InvalidRecord(f"the batch is cut short: it says {batch_bytes} bytes, {size} are there")
+        raise InvalidRecord(f"truncated batch: {size} of {batch_bytes} bytes")
     if batch_bytes < HEADER_BYTES:
-        raise CorruptBatch(f"the batch says {batch_bytes} bytes, its header alone has {HEADER_BYTES}")
+        raise CorruptBatch(f"batch size {batch_bytes} is below the header size {HEADER_BYTES}")
     if size - batch_bytes >= HEADER_BYTES:
         second, _ = _LENGTH.unpack_from(records, batch_bytes)
         if 0 < second + LENGTH_END <= size - batch_bytes:
-            raise InvalidRecord("more than one batch for one partition in one request")
+            raise InvalidRecord("a produce request may contain only one batch per partition")
     return parse_header(records)
 
 
 def _check_client_batch(records: memoryview, header: BatchHeader, settings: TopicSettings) -> None:
     if header.size_bytes > settings.max_message_bytes:
-        raise BatchTooLarge(f"a batch of {header.size_bytes} bytes, max.message.bytes is {settings.max_message_bytes}")
+        raise BatchTooLarge(f"batch size {header.size_bytes} exceeds max.message.bytes ({settings.max_message_bytes})")
     if not check_crc(records, 0, header.size_bytes):
         raise CorruptBatch("the CRC of the batch does not match")
     if header.attributes & CONTROL:
         raise InvalidRecord("a client may not write control batches")
     if header.base_offset:
-        raise InvalidRecord(f"base offset {header.base_offset}, a client must send 0")
+        raise InvalidRecord(f"the base offset of a produced batch must be 0, got {header.base_offset}")
     if header.count <= 0 or header.last_offset_delta != header.count - 1:
-        raise InvalidRecord(f"{header.count} records with a last offset delta of {header.last_offset_delta}")
-    if not header.codec and header.count * _LEAST_RECORD_BYTES > header.size_bytes - HEADER_BYTES:
+        raise InvalidRecord(f"record count {header.count} does not match last offset delta {header.last_offset_delta}")
+    if not header.codec and header.count * _MIN_RECORD_BYTES > header.size_bytes - HEADER_BYTES:
         raise InvalidRecord(f"{header.count} records do not fit into {header.size_bytes - HEADER_BYTES} bytes")
     if header.producer_id >= 0 and header.base_sequence < 0:
-        raise InvalidRecord(f"producer {header.producer_id} sends sequence {header.base_sequence}")
+        raise InvalidRecord(f"producer {header.producer_id} sent the invalid sequence {header.base_sequence}")
     if header.codec > _MAX_CODEC:
-        raise UnsupportedCodec(f"compression codec {header.codec}, known are 0 to {int(_MAX_CODEC)}")
+        raise UnsupportedCodec(f"unknown compression codec {header.codec}: expected 0 to {int(_MAX_CODEC)}")
 
 
-def _put_largest_timestamp(records: memoryview, header: BatchHeader, timestamp_ms: int) -> None:
-    """The producer's maximum is wrong or missing: store the right one, with a new CRC."""
+def _set_max_timestamp(records: memoryview, header: BatchHeader, timestamp_ms: int) -> None:
+    """Correct a wrong or missing max timestamp, and update the CRC."""
     _I64.pack_into(records, MAX_TIMESTAMP_AT, timestamp_ms)
     _U32.pack_into(records, CRC_AT, crc32c(records[CRC_START : header.size_bytes]))
     header.max_timestamp_ms = timestamp_ms

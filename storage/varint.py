@@ -1,4 +1,4 @@
-"""Zigzag varints as in Kafka's records: little-endian groups of 7 bits, small magnitudes short."""
+"""Zigzag varints as used in Kafka records: groups of 7 bits, least significant first."""
 
 from collections.abc import Sequence
 
@@ -7,14 +7,12 @@ LONG_BYTES = 10
 
 
 class BadVarint(ValueError):
-    """More groups than the type has room for."""
+    """A varint has more bytes than its type allows."""
 
 
 def decode(buf: Sequence[int], position: int, most_bytes: int = LONG_BYTES) -> tuple[int, int]:
-    """The value at *position* and the position after it.
-
-    Raises IndexError when *buf* ends before the value does, BadVarint when it is longer than *most_bytes*.
-    """
+    """Return the value at *position* and the position after it. Raise IndexError if *buf* ends first, and BadVarint if
+    the value is longer than *most_bytes*."""
     byte = buf[position]
     if byte < 0x80:  # nearly all lengths and deltas
         return (byte >> 1) ^ -(byte & 1), position + 1

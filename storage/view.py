@@ -1,4 +1,4 @@
-"""Values that storage shows to other rooms: what a segment is, what a read gives, what a partition looks like."""
+"""The value types that storage exposes to other packages: segment and partition views, and read results."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -10,7 +10,7 @@ from tierd.config.topic import TopicSettings
 
 
 def age_anchor_ms(largest_timestamp_ms: int | None, append_ms: int) -> int:
-    """The time from which a segment's age counts, in either tier: no timestamp in the future keeps one for ever."""
+    """Return the time from which a segment's age counts. The append time caps timestamps in the future."""
     return append_ms if largest_timestamp_ms is None else min(largest_timestamp_ms, append_ms)
 
 
@@ -24,17 +24,16 @@ class SegmentView:
     largest_timestamp_ms: int | None
     """Largest record timestamp; None when the segment holds no batch or none has a timestamp."""
     append_ms: int
-    """Wall clock of the last append (locally the mtime of the .log)."""
+    """The wall clock time of the last append; for a local segment, the mtime of the `.log`."""
 
     @property
     def age_anchor_ms(self) -> int:
-        """The time from which its age counts, for every retention."""
         return age_anchor_ms(self.largest_timestamp_ms, self.append_ms)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PartitionView:
-    """A partition as the tierer plans with it; the whole state, so sending it again changes nothing."""
+    """The partition state that the tierer plans with. It is complete, so resending it is idempotent."""
 
     name: TopicPartition
     id: PartitionId
@@ -50,13 +49,13 @@ class PartitionView:
     active_base: int
     active_bytes: int
     active_append_ms: int | None
-    """Wall clock of the first append to the active segment; None while it is empty."""
+    """The wall clock time of the first append to the active segment; None while it is empty."""
     pinned_by: str | None = None
-    """Why the last stable offset lags, in words (producer id, since when), or None."""
+    """A description of the open transaction that holds back the last stable offset, or None."""
     cleaned_to: int | None = None
-    """Compaction has cleaned all below this offset; None before the first time."""
+    """The offset below which the log has been compacted; None before the first compaction."""
     cleaning: bool = False
-    """Compaction is about to replace closed segments: none may be copied until this is False again."""
+    """Whether compaction may replace closed segments. No upload may start while this is set."""
     lost: tuple[tuple[int, int], ...] = ()
     """Offsets [start, stop) that the log is known to have lost and that the bucket did not have either."""
     reserved_end: int = 0
@@ -65,24 +64,22 @@ class PartitionView:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FollowedPartition:
-    """A replica on this disk that a Kafka broker writes, and what may be read of it; the whole state each time.
-
-    Its closed segments lie in *directories* under Kafka's own names, some in several of them: whichever still has one.
-    """
+    """The complete readable state of a local replica that a Kafka broker writes. Its closed segments have Kafka's file
+    names and may be in any or several of `directories`."""
 
     name: TopicPartition
     id: PartitionId
     topic_partitions: int
-    """How many partitions its topic has in the cluster."""
+    """The partition count of the topic."""
     directories: tuple[Path, ...]
-    """Kafka's own, then the pins of what has left that or is about to."""
+    """Kafka's partition directory, then the pin directories, which keep segments that Kafka deletes."""
     start: int
-    """Base of the first segment that is there without a hole behind it."""
+    """The base offset of the first segment from which the local log is contiguous."""
     active_base: int
-    """Only the file that begins here still grows. A later one than before: segments have closed."""
+    """The base offset of the segment that is still growing. An increase means that Kafka has rolled."""
     high_watermark: int
-    """As its leader says, and only while this replica is in sync: else the end stays where it was, for what its files
-    hold beyond may be of a history that nobody has any more."""
+    """As reported by the leader. It advances only while this replica is in sync, because otherwise its files may
+    contain records that the leader has truncated."""
     last_stable: int
     leader_epoch: int
     directory_identity: str | None = None
@@ -90,7 +87,7 @@ class FollowedPartition:
 
 
 class FileSpan(NamedTuple):
-    """Bytes [position, position + length) of an open file. A tuple because a fetch makes one each time."""
+    """Bytes [position, position + length) of an open file. It is a tuple because every fetch creates one."""
 
     fd: int
     position: int
@@ -112,7 +109,7 @@ class TimestampOffset:
 
 @dataclass(frozen=True, slots=True)
 class Seed:
-    """What a log needs to go on above an end that its own files do not reach: both files as they stood there."""
+    """The producer snapshot and leader epoch checkpoint with which a log resumes at the remote end offset."""
 
     snapshot: bytes
     leader_epochs: bytes
@@ -120,14 +117,14 @@ class Seed:
 
 @dataclass(slots=True)
 class LogSlice:
-    """Whole batches out of one or several files, to be sent as they are. Call `release` exactly once after sending."""
+    """Complete batches in one or more files, ready to send. Call `release` exactly once after sending."""
 
     spans: tuple[FileSpan, ...]
     length: int
     aborted: tuple[AbortedTxn, ...]
     """Aborted transactions for read_committed; empty otherwise."""
     stop: int | None = None
-    """Offset after the last batch where known (remote reads say it, local ones need not)."""
+    """The offset after the last batch. Remote reads set it; local reads need not."""
     on_release: Callable[[], None] | None = field(default=None, repr=False)
 
     def release(self) -> None:

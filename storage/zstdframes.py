@@ -1,8 +1,8 @@
-"""Where a zstd frame ends (RFC 8878, section 3): only its block headers are read, nothing is decoded."""
+"""Finds the end of a zstd frame."""
 
-_MAGIC = 0xFD2FB528
-_SKIPPABLE = 0x184D2A50
-_SKIPPABLE_MASK = 0xFFFFFFF0
+_ZSTD_MAGIC = 0xFD2FB528
+_ZSTD_SKIPPABLE = 0x184D2A50
+_ZSTD_SKIPPABLE_MASK = 0xFFFFFFF0
 _DICTIONARY_ID_BYTES = (0, 1, 2, 4)
 _CONTENT_SIZE_BYTES = (0, 2, 4, 8)
 _BLOCK_HEADER_BYTES = 3
@@ -10,14 +10,14 @@ _RLE_BLOCK = 1
 
 
 def frame_end(data: memoryview, start: int) -> int | None:
-    """Position after the frame that begins at *start*; None when it is cut short or is no frame."""
+    """Return the position after the frame at *start*, or None if it is truncated or invalid (RFC 8878, section 3)."""
     magic = int.from_bytes(data[start : start + 4], "little")
-    if magic & _SKIPPABLE_MASK == _SKIPPABLE:
+    if magic & _ZSTD_SKIPPABLE_MASK == _ZSTD_SKIPPABLE:
         return _within(data, start + 8 + int.from_bytes(data[start + 4 : start + 8], "little"))
-    if magic != _MAGIC or start + 5 > data.nbytes:
+    if magic != _ZSTD_MAGIC or start + 5 > data.nbytes:
         return None
     descriptor = data[start + 4]
-    at: int | None = start + 5 + _header_rest(descriptor)
+    at: int | None = start + 5 + _zstd_header_bytes(descriptor)
     last = False
     while not last:
         if at is None or at + _BLOCK_HEADER_BYTES > data.nbytes:
@@ -30,8 +30,8 @@ def frame_end(data: memoryview, start: int) -> int | None:
     return None if at is None else _within(data, at + checksum)
 
 
-def _header_rest(descriptor: int) -> int:
-    """Bytes of the frame header behind its descriptor: window, dictionary id, content size."""
+def _zstd_header_bytes(descriptor: int) -> int:
+    """Return the size of the frame header after its descriptor: window, dictionary id and content size."""
     single_segment = bool(descriptor & 0x20)
     content_size = _CONTENT_SIZE_BYTES[descriptor >> 6]
     if descriptor >> 6 == 0 and single_segment:

@@ -1,4 +1,4 @@
-"""What becomes of one batch: kept as it is, written anew without some records, kept empty, or gone."""
+"""Compacts one batch: it is kept unchanged, rewritten with fewer records, kept empty, or removed."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
@@ -23,44 +23,44 @@ from tierd.storage.txnindex import AbortedEntry
 
 @dataclass(frozen=True, slots=True)
 class LastBatch:
-    """What the log remembers of a producer: the batch to keep, records or not, so that a start still finds it."""
+    """A producer's last batch, which is kept even if it is empty so that recovery can restore the producer's state."""
 
     producer_id: int
     last_offset: int | None
-    """Last offset of its last data batch; None when a marker came after it."""
+    """The last offset of its last data batch, or None if a marker has cleared it."""
     epoch: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rules:
-    """What holds for all batches of one cleaning."""
+    """The parameters of one compaction run."""
 
     now_ms: int
     delete_retention_ms: int
     round_stop: int
-    """The cleaning ends here; the batch before it stays, records or not, so that its offset is not forgotten."""
+    """The end offset of the run. The batch before it is kept even if it is empty, to preserve that offset."""
     keep_deletes: bool
-    """Tombstones that are the latest of their key and all markers stay: older data lies where no cleaning reaches."""
+    """Keep all markers and each key's latest tombstone, because older data exists that compaction cannot reach."""
     last_batches: Mapping[int, LastBatch] = field(default_factory=dict)
 
 
 class BatchCleaner:
-    """Give it every batch of the walk, in order."""
+    """Must be given every batch of the run, in order."""
 
     def __init__(self, offsets: OffsetMap, transactions: Transactions, rules: Rules) -> None:
         self._offsets = offsets
         self._transactions = transactions
         self._rules = rules
         self.aborted: AbortedEntry | None = None
-        """The index entry that goes with the batch cleaned last, if it is the marker of an aborted transaction."""
+        """The `.txnindex` entry for the last batch cleaned, if that is an abort marker."""
 
     def clean(self, batch: memoryview, header: BatchHeader, where: str) -> memoryview | bytes | None:
-        """*batch* itself when nothing of it changes, its successor, or None. Raises CorruptFile."""
+        """Return *batch* itself if it is unchanged, its replacement, or None to remove it. Raises CorruptFile."""
         self.aborted = None
         if header.control:
             return self._clean_control(batch, header, where)
         if self._transactions.on_data(header):
-            return self._emptied(header)
+            return self._empty_or_remove(header)
         return self._clean_data(batch, header, where)
 
     def _clean_control(self, batch: memoryview, header: BatchHeader, where: str) -> memoryview | bytes | None:
@@ -69,49 +69,51 @@ class BatchCleaner:
             self.aborted = self._transactions.entry_of(header.last_offset)
             return batch
         if not header.count or (header.delete_horizon and header.base_timestamp_ms <= self._rules.now_ms):
-            return self._emptied(header)
+            return self._empty_or_remove(header)
         if header.delete_horizon:
             return batch
         payload = plain_payload(batch, header, where)
         markers = Kept.of(raw_records(payload, header.count, where))
-        return self._rewritten(header, payload, markers, self._horizon_ms)
+        return self._rewrite(header, payload, markers, self._horizon_ms)
 
     def _clean_data(self, batch: memoryview, header: BatchHeader, where: str) -> memoryview | bytes | None:
         offsets, base, count = self._offsets, header.base_offset, header.count
         payload = None
-        if base in offsets.dense:  # nobody needs to look for keys again
+        if base in offsets.dense:  # the offset map identifies the retained records without parsing keys
             numbers, valued = offsets.latest_within(base, header.next_offset), base in offsets.valued
         else:
             payload = plain_payload(batch, header, where)
             keys = quick_keys(payload, count) if header.next_offset <= offsets.start else None
             if keys is None:
-                return self._clean_records(batch, header, payload, self._kept(raw_records(payload, count, where), base))
+                return self._clean_records(
+                    batch, header, payload, self._select_latest(raw_records(payload, count, where), base)
+                )
             numbers = [number for number, latest in enumerate(offsets.latest(keys.found)) if latest < 0]
             valued = not keys.tombstones
         if valued and len(numbers) == count > 0:
             return batch
         if not numbers:
-            return self._emptied(header)
+            return self._empty_or_remove(header)
         payload = plain_payload(batch, header, where) if payload is None else payload
         if not valued:
             return self._clean_records(batch, header, payload, records_at(payload, numbers, where))
         horizon_ms = header.base_timestamp_ms if header.delete_horizon else None
-        return self._rewritten(header, payload, kept_at(payload, count, numbers, where), horizon_ms)
+        return self._rewrite(header, payload, kept_at(payload, count, numbers, where), horizon_ms)
 
     def _clean_records(
         self, batch: memoryview, header: BatchHeader, payload: bytes, kept: list[RawRecord]
     ) -> memoryview | bytes | None:
-        """The batch with the records *kept* for their keys, of which some may be tombstones."""
+        """Return the batch with only the records in *kept*, applying the delete horizon to tombstones."""
         if header.delete_horizon and self._rules.now_ms >= header.base_timestamp_ms and not self._rules.keep_deletes:
             kept = [record for record in kept if record[3] or header.base_offset + record[0] >= self._offsets.stop]
         if not kept:
-            return self._emptied(header)
+            return self._empty_or_remove(header)
         horizon_ms = header.base_timestamp_ms if header.delete_horizon else None
         if horizon_ms is None and not all([record[3] for record in kept]):
-            return self._rewritten(header, payload, Kept.of(kept), self._horizon_ms)
-        return batch if len(kept) == header.count else self._rewritten(header, payload, Kept.of(kept), horizon_ms)
+            return self._rewrite(header, payload, Kept.of(kept), self._horizon_ms)
+        return batch if len(kept) == header.count else self._rewrite(header, payload, Kept.of(kept), horizon_ms)
 
-    def _kept(self, records: list[RawRecord], base: int) -> list[RawRecord]:
+    def _select_latest(self, records: list[RawRecord], base: int) -> list[RawRecord]:
         stop, latest = self._offsets.stop, self._offsets.latest([record[2] or b"" for record in records])
         return [
             record
@@ -123,10 +125,10 @@ class BatchCleaner:
     def _horizon_ms(self) -> int:
         return self._rules.now_ms + self._rules.delete_retention_ms
 
-    def _emptied(self, header: BatchHeader) -> bytes | None:
+    def _empty_or_remove(self, header: BatchHeader) -> bytes | None:
         if not (self._is_last_of_producer(header) or header.next_offset == self._rules.round_stop):
             return None
-        return _seal(
+        return _encode(
             replace(
                 header,
                 size_bytes=HEADER_BYTES,
@@ -145,11 +147,9 @@ class BatchCleaner:
             return header.last_offset == last.last_offset
         return header.control and header.producer_epoch == last.epoch
 
-    def _rewritten(self, header: BatchHeader, payload: bytes, kept: Kept, horizon_ms: int | None) -> bytes:
-        """The batch with *kept* alone: its offsets, sequence, producer and codec stay.
-
-        *horizon_ms* takes the base timestamp's place, else that is the first kept record's.
-        """
+    def _rewrite(self, header: BatchHeader, payload: bytes, kept: Kept, horizon_ms: int | None) -> bytes:
+        """Rewrite the batch with only *kept*, preserving its offsets, sequence, producer and codec. The base timestamp
+        becomes *horizon_ms* if that is given, and otherwise the first retained record's timestamp."""
         if header.log_append_time:
             latest_ms = header.max_timestamp_ms
             base_ms = latest_ms if horizon_ms is None else horizon_ms
@@ -159,7 +159,7 @@ class BatchCleaner:
             base_ms = header.base_timestamp_ms + kept.times[0] if horizon_ms is None else horizon_ms
             records = kept.copy(payload, shift_ms=header.base_timestamp_ms - base_ms)
         packed = compress(header.codec, records)
-        return _seal(
+        return _encode(
             replace(
                 header,
                 size_bytes=HEADER_BYTES + len(packed),
@@ -172,8 +172,8 @@ class BatchCleaner:
         )
 
 
-def _seal(header: BatchHeader, payload: bytes) -> bytes:
-    """The bytes of a batch, with its CRC."""
-    whole = bytearray(encode_header(header) + payload)
-    whole[CRC_AT : CRC_AT + 4] = actual_crc(whole, 0, len(whole)).to_bytes(4, "big")
-    return bytes(whole)
+def _encode(header: BatchHeader, payload: bytes) -> bytes:
+    """Encode a batch and compute its CRC."""
+    batch = bytearray(encode_header(header) + payload)
+    batch[CRC_AT : CRC_AT + 4] = actual_crc(batch, 0, len(batch)).to_bytes(4, "big")
+    return bytes(batch)

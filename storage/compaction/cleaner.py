@@ -1,7 +1,7 @@
-"""Cleans one partition's closed segments into `.cleaned` files. Blocking work, for a thread of the worker's process.
+"""The log cleaner: compacts a partition's closed segments into `.cleaned` files. It blocks a worker thread.
 
-Two walks: over the dirty part for the latest offset of each key, then over everything, which is written again without
-what is superseded. Nothing but `.cleaned` files is written: the segments themselves are only read.
+The first pass maps each key in the dirty range to its latest offset. The second rewrites all selected segments without
+the superseded records. The original segments are only read.
 """
 
 import os
@@ -28,24 +28,24 @@ OnGroup = Callable[[CleanedGroup], None]
 
 
 class CleaningStopped(TierdError):
-    """The caller has no use for the rest of the cleaning."""
+    """The caller has cancelled the compaction."""
 
 
 class Cleaner:
-    """One cleaning. *stopping* is asked before each batch; *on_group* is told each segment that is ready."""
+    """One compaction run. *stopping* is polled before each batch, and *on_group* receives each finished segment."""
 
     def __init__(self, job: CleanJob, disk: Disk, on_group: OnGroup, stopping: Callable[[], bool]) -> None:
         self._job = job
         self._disk = disk
         self._on_group = on_group
         self._stopping = stopping
-        self._after = 0
+        self._bytes_after = 0
 
     def run(self) -> CleanReport:
-        """Raises CorruptFile, DiskFull, OSError, CleaningStopped; groups told before are good all the same."""
+        """Raises CorruptFile, DiskFull, OSError, CleaningStopped. Groups that were already reported remain valid."""
         job = self._job
         sweep_cleaned(self._disk, job.directory)
-        offsets = self._map()
+        offsets = self._build_offset_map()
         offsets.close()
         rules = Rules(
             now_ms=job.now_ms,
@@ -59,12 +59,12 @@ class Cleaner:
         planned = groups(list(map(self._sized, reached)), job.segment_bytes, job.index_bytes)
         self._clean_groups([[sized.source for sized in group] for group in planned], cleaner)
         before = sum(source.size_bytes for source in reached)
-        return CleanReport(cleaned_to=offsets.stop, bytes_before=before, bytes_after=self._after)
+        return CleanReport(cleaned_to=offsets.stop, bytes_before=before, bytes_after=self._bytes_after)
 
-    # -- the first walk --
+    # -- first pass --
 
-    def _map(self) -> OffsetMap:
-        """The latest offsets in the dirty part, as far as the map has room for them."""
+    def _build_offset_map(self) -> OffsetMap:
+        """Map the keys of the dirty range to their latest offsets, until the map is full."""
         job = self._job
         offsets = OffsetMap(job.memory_bytes, job.first_dirty)
         transactions = Transactions(job.aborted)
@@ -72,50 +72,52 @@ class Cleaner:
             if source.next_base <= job.first_dirty:
                 continue
             for header, batch in self._batches(source):
-                if not self._enter(header, batch, offsets, transactions):
+                if not self._map_batch(header, batch, offsets, transactions):
                     return offsets
             offsets.stop = source.next_base
         return offsets
 
-    def _enter(self, header: BatchHeader, batch: memoryview, offsets: OffsetMap, transactions: Transactions) -> bool:
-        """Take a batch into the map; False when the map is full."""
+    def _map_batch(
+        self, header: BatchHeader, batch: memoryview, offsets: OffsetMap, transactions: Transactions
+    ) -> bool:
+        """Add a batch to the map. Return False if the map is full."""
         where = str(self._job.directory)
         if header.is_legacy:
             header, batch = _as_v2(header, batch, where)
         if header.control:
             transactions.on_control(header, batch, where)
-        elif not transactions.on_data(header) and not _enter_keys(batch, header, offsets, where):
+        elif not transactions.on_data(header) and not _map_keys(batch, header, offsets, where):
             return False
         offsets.stop = max(offsets.stop, header.next_offset)
         return True
 
-    # -- the second walk --
+    # -- second pass --
 
     def _clean_groups(self, planned: Sequence[list[Source]], cleaner: BatchCleaner) -> None:
-        """A segment becomes durable, in a thread, while the next one is written; they are told in order."""
+        """Flush each segment in a thread while the next one is written, and report them in order."""
         with ThreadPoolExecutor(1, "durable") as durable:
             ready: Future[CleanedGroup] | None = None
             for sources in planned:
                 try:
                     written = self._write_group(sources, cleaner)
                 except BaseException:
-                    self._tell(ready)  # good all the same
+                    self._report(ready)  # the previous group is still valid
                     raise
                 before, ready = ready, durable.submit(self._finish_group, sources, written)
-                self._tell(before)
-            self._tell(ready)
+                self._report(before)
+            self._report(ready)
 
-    def _tell(self, ready: "Future[CleanedGroup] | None") -> None:
+    def _report(self, ready: "Future[CleanedGroup] | None") -> None:
         if ready is not None:
             group = ready.result()
-            self._after += group.size_bytes
+            self._bytes_after += group.size_bytes
             self._on_group(group)
 
     def _write_group(self, sources: list[Source], cleaner: BatchCleaner) -> CleanedSegment:
         job = self._job
         needed = sum(source.size_bytes for source in sources)
         if self._disk.free_bytes(job.directory) < needed + job.reserve_bytes:
-            raise DiskFull(f"{job.directory}: no room to clean {needed} bytes beside the reserve")
+            raise DiskFull(f"cannot compact {job.directory}: {needed} bytes must be free in addition to the reserve")
         base = sources[0].base
         out = CleanedSegment(self._disk, job.directory, base, job.index_interval_bytes)
         try:
@@ -157,14 +159,14 @@ class Cleaner:
     # -- files --
 
     def _batches(self, source: Source) -> Iterator[tuple[BatchHeader, memoryview]]:
-        """Every batch of a segment, its CRC checked. Raises CorruptFile where the segment is not good to its end."""
+        """Yield every batch of a segment, checking CRCs. Raise CorruptFile unless the whole segment is valid."""
         path = self._path(source, Suffix.LOG)
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         try:
             scan = scan_segment(fd, source.size_bytes, source.base, path)
             for _, header in scan:
                 if self._stopping():
-                    raise CleaningStopped(f"{path}: not wanted any more")
+                    raise CleaningStopped(f"compaction of {path} was cancelled")
                 yield header, scan.batch(header)
             scan.require_whole()
         finally:
@@ -191,8 +193,8 @@ def _as_v2(header: BatchHeader, batch: memoryview, where: str) -> tuple[BatchHea
     return parse_header(converted), memoryview(converted)
 
 
-def _enter_keys(batch: memoryview, header: BatchHeader, offsets: OffsetMap, where: str) -> bool:
-    """Take a batch of data into the map; False when the map is full. Raises CorruptFile."""
+def _map_keys(batch: memoryview, header: BatchHeader, offsets: OffsetMap, where: str) -> bool:
+    """Add the keys of a data batch to the map. Return False if the map is full. Raises CorruptFile."""
     base, after, count = header.base_offset, header.next_offset, header.count
     if after <= offsets.start:
         return True

@@ -1,4 +1,4 @@
-"""Which neighbours become one segment: as many as fit together by their sizes before they are cleaned. Pure."""
+"""Groups adjacent segments that compaction merges into one, based on their sizes before compaction."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -9,7 +9,7 @@ from tierd.storage.index import MAX_RELATIVE
 
 @dataclass(frozen=True, slots=True)
 class Sized:
-    """A source and the sizes of its index files, as they are now."""
+    """A source segment with the current sizes of its index files."""
 
     source: Source
     index_bytes: int
@@ -17,7 +17,7 @@ class Sized:
 
 
 class _Group:
-    """A run in the making, with its sums."""
+    """Adjacent segments and their total sizes."""
 
     def __init__(self, first: Sized) -> None:
         self.members = [first]
@@ -26,12 +26,16 @@ class _Group:
         self._time_index_bytes = first.time_index_bytes
 
     def take(self, sized: Sized, segment_bytes: int, index_bytes: int) -> bool:
-        """Add *sized* unless the run would become too large."""
+        """Add *sized* and return True, unless the group would become too large."""
         log_bytes = self._log_bytes + sized.source.size_bytes
         index = self._index_bytes + sized.index_bytes
         times = self._time_index_bytes + sized.time_index_bytes
-        far = sized.source.next_base - 1 - self.members[0].source.base > MAX_RELATIVE
-        if log_bytes > segment_bytes or max(index, times) > index_bytes or (far and sized.source.size_bytes):
+        offset_overflow = sized.source.next_base - 1 - self.members[0].source.base > MAX_RELATIVE
+        if (
+            log_bytes > segment_bytes
+            or max(index, times) > index_bytes
+            or (offset_overflow and sized.source.size_bytes)
+        ):
             return False
         self._log_bytes, self._index_bytes, self._time_index_bytes = log_bytes, index, times
         self.members.append(sized)
@@ -39,10 +43,10 @@ class _Group:
 
 
 def groups(sources: Sequence[Sized], segment_bytes: int, index_bytes: int) -> list[list[Sized]]:
-    """Runs of neighbours whose logs are together at most *segment_bytes*, each kind of index at most *index_bytes*,
-    and whose offsets fit into one index."""
-    found: list[_Group] = []
+    """Split *sources* into groups whose logs total at most *segment_bytes*, whose indexes of each kind total at most
+    *index_bytes*, and whose relative offsets fit in an index entry."""
+    result: list[_Group] = []
     for sized in sources:
-        if not (found and found[-1].take(sized, segment_bytes, index_bytes)):
-            found.append(_Group(sized))
-    return [group.members for group in found]
+        if not (result and result[-1].take(sized, segment_bytes, index_bytes)):
+            result.append(_Group(sized))
+    return [group.members for group in result]

@@ -1,4 +1,4 @@
-"""What the broker asks the cleaner for, and what it gets back: values that cross between two processes."""
+"""The compaction request and results that the broker and the worker process exchange."""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -19,14 +19,14 @@ class Source:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CleanJob:
-    """Everything that the cleaning of one partition depends on, fixed when it begins."""
+    """All inputs for compacting one partition, captured when the run starts."""
 
     directory: Path
     sources: tuple[Source, ...]
-    """Contiguous; those that begin below `first_dirty` were cleaned before."""
+    """Contiguous segments. Those that start below `first_dirty` were compacted before."""
     first_dirty: int
     stop: int
-    """Offsets from here on are not looked at: the base of the first segment that may not be cleaned."""
+    """The base offset of the first segment that must not be compacted."""
     now_ms: int
     delete_retention_ms: int
     segment_bytes: int
@@ -34,20 +34,20 @@ class CleanJob:
     index_interval_bytes: int
     keep_deletes: bool
     aborted: tuple[AbortedEntry, ...]
-    """All aborted transactions that reach into the sources."""
+    """All aborted transactions that overlap the sources."""
     last_batches: tuple[LastBatch, ...]
     memory_bytes: int
-    """For the offset map."""
+    """The memory limit of the offset map."""
     reserve_bytes: int
     """Disk space that must stay free."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CleanedGroup:
-    """Neighbours that became one segment, whose files lie ready under `.cleaned` names, durable."""
+    """A compacted segment whose `.cleaned` files are durable and ready to be swapped in."""
 
     bases: tuple[int, ...]
-    """Of the segments that it takes the place of; its own is the first."""
+    """The base offsets of the segments that it replaces. The first is also its own."""
     size_bytes: int
     append_ms: int
     has_txn_index: bool
@@ -60,6 +60,6 @@ class CleanedGroup:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CleanReport:
     cleaned_to: int
-    """Where the next cleaning's dirty part begins: the job's `stop`, or less when the map was full."""
+    """The first dirty offset of the next run: the job's `stop`, or less if the offset map filled up."""
     bytes_before: int
     bytes_after: int

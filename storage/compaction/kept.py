@@ -1,7 +1,7 @@
-"""Records that stay, copied into a batch that is written anew: of each only its length and its time are read.
+"""Locates and copies the retained records of a batch, parsing only their lengths and timestamp deltas.
 
-Records of one length in a row, with times of one width, are found by columns, a slice for each byte of these two: then
-nothing is read of a record that goes, and of one that stays only the time. Others are read one after the other.
+A run of records with the same length and timestamp width is read by column, with one strided slice per byte, so removed
+records are not parsed at all. Other records are read one at a time.
 """
 
 from bisect import bisect_left
@@ -13,25 +13,25 @@ from tierd.base.errors import CorruptFile
 from tierd.storage import varint
 from tierd.storage.compaction.raw import RawRecord, longer, skip
 
-_LEAST_RUN: Final = 16
-"""Fewer records of one length are sooner read one by one."""
-_MOST_ENCODED: Final = 10_000
-_MORE: Final = bytes(0x80) + b"\1" * 0x80
-"""Translates a byte of a varint to whether another one follows."""
+_MIN_RUN: Final = 16
+"""A shorter run is faster to read one record at a time."""
+_MAX_CACHED: Final = 10_000
+_CONTINUATION: Final = bytes(0x80) + b"\1" * 0x80
+"""Translation table from a varint byte to its continuation bit."""
 
 
 @dataclass(slots=True)
 class Kept:
-    """Of each record that stays, in order."""
+    """Parallel lists with one element per retained record."""
 
     times: list[int] = field(default_factory=list)
     """Timestamp deltas."""
     begins: list[int] = field(default_factory=list)
-    """Where it begins in the payload, ..."""
+    """The position of the record in the payload."""
     deltas: list[int] = field(default_factory=list)
-    """... where its offset delta does, behind the timestamp delta, ..."""
+    """The position of its offset delta, which follows the timestamp delta."""
     ends: list[int] = field(default_factory=list)
-    """... and where it ends."""
+    """The position after the record."""
 
     @classmethod
     def of(cls, records: Sequence[RawRecord]) -> "Kept":
@@ -43,8 +43,8 @@ class Kept:
         )
 
     def copy(self, payload: bytes, *, shift_ms: int = 0, delta_ms: int | None = None) -> bytes:
-        """The records with *shift_ms* added to their timestamp deltas, or with *delta_ms* for all of them. Offset
-        deltas stay: a batch keeps its base offset."""
+        """Encode the records, adding *shift_ms* to each timestamp delta or replacing it with *delta_ms*. Offset deltas
+        are unchanged, because the batch keeps its base offset."""
         if shift_ms == 0 and delta_ms is None:
             return b"".join([payload[begin:end] for begin, end in zip(self.begins, self.ends, strict=True)])
         out: list[bytes] = []
@@ -54,68 +54,68 @@ class Kept:
         return b"".join(out)
 
 
-class _Varints(dict[int, bytes]):
-    """Numbers as they are stored, the first few thousand encoded once."""
+class _VarintCache(dict[int, bytes]):
+    """A bounded cache of encoded varints, each with a fixed prefix."""
 
     def __init__(self, before: bytes) -> None:
         super().__init__()
-        self._before = before
+        self._prefix = before
 
     def __missing__(self, number: int) -> bytes:
-        out = bytearray(self._before)
+        out = bytearray(self._prefix)
         varint.encode(number, out)
         encoded = bytes(out)
-        if len(self) < _MOST_ENCODED:
+        if len(self) < _MAX_CACHED:
             self[number] = encoded
         return encoded
 
 
-_LENGTHS: Final = _Varints(b"")
-_HEADS: Final = _Varints(b"\0")
-"""Timestamp deltas behind the attributes, which mean nothing."""
+_LENGTHS: Final = _VarintCache(b"")
+_HEADS: Final = _VarintCache(b"\0")
+"""The unused attributes byte followed by a timestamp delta."""
 
 
 def kept_at(payload: bytes, count: int, numbers: Sequence[int], where: str) -> Kept:
-    """The records with these *numbers*, ascending, of *count*. Raises CorruptFile."""
+    """Locate the records with the ascending indexes *numbers* among *count* records. Raises CorruptFile."""
     kept = Kept()
     try:
         _find(payload, count, numbers, kept)
     except (IndexError, ValueError) as error:
-        raise CorruptFile(where, 0, f"broken record after {len(kept.times)} good ones: {error}") from error
+        raise CorruptFile(where, 0, f"invalid record after {len(kept.times)} valid ones: {error}") from error
     if kept.ends and kept.ends[-1] > len(payload):
-        raise CorruptFile(where, 0, f"record {numbers[-1]} ends behind the batch")
+        raise CorruptFile(where, 0, f"record {numbers[-1]} extends beyond the batch")
     return kept
 
 
 def _find(payload: bytes, count: int, numbers: Sequence[int], kept: Kept) -> None:
     begin = number = done = 0
-    stretch = _LEAST_RUN
+    stretch = _MIN_RUN
     while done < len(numbers):
-        run, stride = _run(payload, begin, count - number)
-        if run >= _LEAST_RUN:
+        run, stride = _measure_run(payload, begin, count - number)
+        if run >= _MIN_RUN:
             upto = bisect_left(numbers, number + run, done)
-            _by_columns(payload, begin, stride, run, [one - number for one in numbers[done:upto]], kept)
+            _by_columns(payload, begin, stride, run, [index - number for index in numbers[done:upto]], kept)
             begin += run * stride
         else:
             run, stretch = min(stretch, count - number), 2 * stretch
             upto = bisect_left(numbers, number + run, done)
             ahead = run if upto < len(numbers) else numbers[-1] - number + 1
-            begin = _one_by_one(payload, begin, [one - number for one in numbers[done:upto]], ahead, kept)
+            begin = _one_by_one(payload, begin, [index - number for index in numbers[done:upto]], ahead, kept)
         number, done = number + run, upto
 
 
-def _run(payload: bytes, begin: int, count: int) -> tuple[int, int]:
-    """How many of the *count* records from *begin* on have its length, and times as wide as its; what each takes."""
+def _measure_run(payload: bytes, begin: int, count: int) -> tuple[int, int]:
+    """Return how many of the *count* records at *begin* share the first one's layout, and the size of each."""
     length, at = varint.decode(payload, begin)
     stride = at - begin + length
     run = min(count, (len(payload) - begin) // stride) if length > 0 else 0
-    if run < _LEAST_RUN or payload[begin + stride] != payload[begin]:
+    if run < _MIN_RUN or payload[begin + stride] != payload[begin]:
         return 0, stride
     _, deltas_at = varint.decode(payload, at + 1)
     for column_at in (*range(begin, at), *range(at + 1, deltas_at)):
         column = payload[column_at : begin + run * stride : stride]
         if column_at > at:
-            column = column.translate(_MORE)
+            column = column.translate(_CONTINUATION)
         run = len(column) - len(column.lstrip(column[:1]))
     return run, stride
 
@@ -126,16 +126,16 @@ def _by_columns(payload: bytes, begin: int, stride: int, run: int, numbers: list
     stored = [0] * len(numbers)
     for shift, column_at in enumerate(range(at + 1, deltas_at)):
         column = payload[column_at : begin + run * stride : stride]
-        stored = [sum_ | (column[one] & 0x7F) << 7 * shift for sum_, one in zip(stored, numbers, strict=True)]
-    kept.times += [(one >> 1) ^ -(one & 1) for one in stored]
-    begins = [begin + one * stride for one in numbers]
+        stored = [sum_ | (column[n] & 0x7F) << 7 * shift for sum_, n in zip(stored, numbers, strict=True)]
+    kept.times += [(n >> 1) ^ -(n & 1) for n in stored]
+    begins = [begin + n * stride for n in numbers]
     kept.begins += begins
-    kept.deltas += [one + deltas_at - begin for one in begins]
-    kept.ends += [one + stride for one in begins]
+    kept.deltas += [n + deltas_at - begin for n in begins]
+    kept.ends += [n + stride for n in begins]
 
 
 def _one_by_one(payload: bytes, begin: int, numbers: list[int], count: int, kept: Kept) -> int:
-    """Where the record after the *count* from *begin* on begins."""
+    """Add the records *numbers* to *kept*, and return the position after the *count* records at *begin*."""
     ahead = 0
     for number in numbers:
         begin = skip(payload, begin, number - ahead)
@@ -148,7 +148,7 @@ def _one_by_one(payload: bytes, begin: int, numbers: list[int], count: int, kept
         if time >= 0x80:
             time, at = longer(payload, at, time)
         if at >= stop or length & 1 or time >> 64:
-            raise ValueError("its fields do not fit")
+            raise ValueError("the fields do not fit in the record")
         kept.times.append((time >> 1) ^ -(time & 1))
         kept.begins.append(begin)
         kept.deltas.append(at)

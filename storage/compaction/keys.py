@@ -1,8 +1,7 @@
-"""The keys of a batch's records, found faster than `raw.py` finds all of each record, in the usual case.
+"""The fast path for extracting the keys of a batch.
 
-Records of one layout in a row (lengths and widths are the same) are read by columns, a slice for each byte of the
-layout: then C loops do the work. Others are read one by one. What is not usual is left to `raw_records`, which also
-says what is wrong with it.
+A run of records with the same layout (field lengths and varint widths) is read by column, with one strided slice per
+byte, so that the loops run in C. Unusual or corrupt batches are left to `parse_raw_records`.
 """
 
 from dataclasses import dataclass, field
@@ -13,41 +12,41 @@ from typing import Final
 
 from tierd.storage import varint
 
-_LEAST_RUN: Final = 16
-"""Fewer records of one layout are sooner read one by one."""
-_AT_ONCE: Final = 64
-"""So many records of one layout are unpacked in one go: five times as fast as each alone."""
+_MIN_RUN: Final = 16
+"""A shorter run is faster to read one record at a time."""
+_RECORDS_PER_UNPACK: Final = 64
+"""The number of records per struct call, which is five times as fast as one call per record."""
 _WIDE: Final = 0x4000
-"""Varints of three bytes and more, zigzag, begin here."""
+"""The smallest zigzag value that needs three varint bytes."""
 _NULL: Final = 1
-"""The length -1, zigzag."""
+"""The zigzag encoding of the length -1."""
 _SHORT_DELTAS: Final = bytes(range(0, 0x80, 2))
-"""The offset deltas that are stored in one byte, in order; then both bytes of those stored in two."""
+"""The encodings of all one-byte offset deltas. `_LONG_DELTAS` has both byte columns of the two-byte ones."""
 _LONG_DELTAS: Final = tuple(
-    bytes(column) for column in zip(*((one & 0x7F | 0x80, one >> 7) for one in range(0x80, _WIDE, 2)), strict=True)
+    bytes(column) for column in zip(*((n & 0x7F | 0x80, n >> 7) for n in range(0x80, _WIDE, 2)), strict=True)
 )
-_SAME: Final = bytes(range(0x100))
-_MORE: Final = bytes(0x80) + b"\1" * 0x80
-"""Translates a byte of a varint to whether another one follows."""
+_IDENTITY: Final = bytes(range(0x100))
+_CONTINUATION: Final = bytes(0x80) + b"\1" * 0x80
+"""Translation table from a varint byte to its continuation bit."""
 
 
 @dataclass(slots=True)
 class Keys:
-    """What was found of the records so far."""
+    """The keys of a batch in record order."""
 
     found: list[bytes] = field(default_factory=list)
     longest: int = 0
-    """No key has more bytes."""
+    """An upper bound for the key length."""
     dense: bool = True
-    """Record number i has offset delta i."""
+    """Whether record i has offset delta i."""
     tombstones: bool = False
-    """Some record has no value."""
+    """Whether any record has a null value."""
 
 
 def quick_keys(payload: bytes, count: int) -> Keys | None:
-    """The keys of all *count* records, which must be all of *payload*; None when `raw_records` must be asked: a record
-    without a key, a varint longer than usual, something broken."""
-    keys, begin, stretch = Keys(), 0, _LEAST_RUN
+    """Return the keys of the *count* records that make up *payload*. Return None if the slow path is needed, because of
+    a null key, an unusually long varint or corruption."""
+    keys, begin, stretch = Keys(), 0, _MIN_RUN
     try:
         while (number := len(keys.found)) < count:
             after = _by_columns(payload, begin, count, keys)
@@ -63,10 +62,10 @@ def quick_keys(payload: bytes, count: int) -> Keys | None:
 
 
 def _one_by_one(payload: bytes, begin: int, wanted: range, keys: Keys) -> int | None:
-    """Read as many records as *wanted* has offset deltas, zigzag. Where the last one ends; None: see `quick_keys`."""
+    """Read one record per expected zigzag offset delta in *wanted*. Return the end, or None for the slow path."""
     add, odd, longest = keys.found.append, 0, keys.longest
     for want in wanted:
-        length, at = payload[begin], begin + 2  # behind its attributes, one unused byte
+        length, at = payload[begin], begin + 2  # skip the unused attributes byte
         if length >= 0x80:
             length, at = length & 0x7F | payload[begin + 1] << 7, at + 1
         begin = at - 1 + (length >> 1)
@@ -93,46 +92,55 @@ def _one_by_one(payload: bytes, begin: int, wanted: range, keys: Keys) -> int | 
 
 
 def _by_columns(payload: bytes, begin: int, count: int, keys: Keys) -> int | None:
-    """Read the records that have the layout of the one at *begin*. Where they end; None when they are few."""
+    """Read the run of records with the layout of the one at *begin*. Return its end, or None if it is too short."""
     number = len(keys.found)
     length, at = varint.decode(payload, begin)
     stride = at - begin + length
-    run = min(_of_one_width(number, count), (len(payload) - begin) // stride if length > 0 else 0)
-    if run < _LEAST_RUN or payload[begin + stride] != payload[begin]:
+    run = min(_count_same_width(number, count), (len(payload) - begin) // stride if length > 0 else 0)
+    if run < _MIN_RUN or payload[begin + stride] != payload[begin]:
         return None
     _, deltas_at = varint.decode(payload, at + 1)
     _, length_at = varint.decode(payload, deltas_at)
     key_bytes, key_at = varint.decode(payload, length_at)
     rest = begin + stride - key_at - key_bytes
-    for first, stop, classes in ((begin, at, _SAME), (at + 1, deltas_at, _MORE), (length_at, key_at, _SAME)):
+    for first, stop, classes in (
+        (begin, at, _IDENTITY),
+        (at + 1, deltas_at, _CONTINUATION),
+        (length_at, key_at, _IDENTITY),
+    ):
         for column_at in range(first, stop):
             column = payload[column_at : begin + run * stride : stride].translate(classes)
             run = len(column) - len(column.lstrip(column[:1]))
     end = begin + run * stride
-    if run < _LEAST_RUN or key_bytes < 0 or rest <= 0 or not _counts(payload, deltas_at, end, stride, number):
+    if (
+        run < _MIN_RUN
+        or key_bytes < 0
+        or rest <= 0
+        or not _has_consecutive_deltas(payload, deltas_at, end, stride, number)
+    ):
         return None
     keys.longest = max(keys.longest, key_bytes)
     layout, records = f"{key_at - begin}x{key_bytes}s{rest}x", memoryview(payload)[begin:end]
-    whole = run // _AT_ONCE * _AT_ONCE * stride
-    for found in _many(layout).iter_unpack(records[:whole]):
+    bulk_bytes = run // _RECORDS_PER_UNPACK * _RECORDS_PER_UNPACK * stride
+    for found in _bulk_struct(layout).iter_unpack(records[:bulk_bytes]):
         keys.found += found
-    keys.found += chain.from_iterable(iter_unpack(layout, records[whole:]))
+    keys.found += chain.from_iterable(iter_unpack(layout, records[bulk_bytes:]))
     keys.tombstones = keys.tombstones or _NULL in payload[end - rest - (run - 1) * stride : end : stride]
     return end
 
 
 @lru_cache(256)
-def _many(layout: str) -> Struct:
-    return Struct(layout * _AT_ONCE)
+def _bulk_struct(layout: str) -> Struct:
+    return Struct(layout * _RECORDS_PER_UNPACK)
 
 
-def _of_one_width(number: int, count: int) -> int:
-    """How many records from *number* on have offset deltas that are as wide as its own."""
+def _count_same_width(number: int, count: int) -> int:
+    """Return how many records from index *number* on have offset deltas of the same encoded width."""
     return min(count, len(_SHORT_DELTAS) if number < len(_SHORT_DELTAS) else _WIDE // 2) - number
 
 
-def _counts(payload: bytes, deltas_at: int, end: int, stride: int, number: int) -> bool:
-    """Whether the offset deltas, the first at *deltas_at*, count on from *number*."""
+def _has_consecutive_deltas(payload: bytes, deltas_at: int, end: int, stride: int, number: int) -> bool:
+    """Return whether the offset deltas, starting at position *deltas_at*, are consecutive from *number*."""
     first = payload[deltas_at:end:stride]
     if number < len(_SHORT_DELTAS):
         return first == _SHORT_DELTAS[number : number + len(first)]

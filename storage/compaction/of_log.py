@@ -1,4 +1,4 @@
-"""A log's side of its compaction: plans, what a cleaning must know, taking its segments in. Loop thread only."""
+"""The compaction state of one log: plans a run, builds its job and swaps in the results. Event loop thread only."""
 
 import os
 from collections.abc import Callable
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 class Compaction:
-    """One for each log. A cleaning is `plan`, `job`, then `swap_in` for each group and `finished`."""
+    """For each run, call `plan`, `job`, `swap_in` for each group, `flush` and `finished`."""
 
     def __init__(
         self,
@@ -41,36 +41,36 @@ class Compaction:
         self._context = context
         self._producers = producers
         self.cleaned_to: int | None = None
-        """Below this offset all is clean; None before the first cleaning. What `cleaner-offset-checkpoint` keeps."""
+        """The offset below which the log is compacted, as in `cleaner-offset-checkpoint`; None before any run."""
         self.running = False
-        """Closed segments may be replaced: nobody may begin to copy one."""
+        """Whether closed segments may be replaced. No upload may start while this is set."""
         self.finished_ms: int | None = None
-        """Wall clock of the last cleaning of this run."""
+        """The wall clock time of the last successful run since startup."""
         self.problem: str | None = None
-        """Why the last try failed; None once one has succeeded."""
+        """Why the last run failed, or None if it succeeded."""
 
     def rehomed(self, context: LogContext) -> "Compaction":
-        """The same in another data directory; none is running."""
+        """Return a copy for the log's new data directory. No run may be in progress."""
         moved = Compaction(self._log, self._segments, self._snapshots, context, self._producers)
         moved.cleaned_to, moved.finished_ms, moved.problem = self.cleaned_to, self.finished_ms, self.problem
         return moved
 
     def know(self, cleaned_to: int | None) -> None:
-        """What the checkpoint says. Recovery may have cut the log below it."""
+        """Set `cleaned_to` from the checkpoint, capped because recovery may have truncated the log."""
         self.cleaned_to = None if cleaned_to is None else min(cleaned_to, self._log.log_end)
 
     def plan(self, copied_to: int | None, now_ms: int) -> CleanPlan | None:
-        """What to clean now. Raises CorruptFile, OSError."""
+        """Return the range to compact now, or None. Raises CorruptFile, OSError."""
         return plan_clean(self._log.view(), copied_to, self._first_timestamp, now_ms)
 
     def dirty(self, copied_to: int | None) -> CleanPlan | None:
-        """What could be cleaned now, worth it or not; None when nothing is dirty. Raises CorruptFile, OSError."""
+        """Return the cleanable range regardless of its dirty ratio, or None. Raises CorruptFile, OSError."""
         return cleanable(self._log.view(), copied_to, self._context.clock.now_ms())
 
     def job(
         self, plan: CleanPlan, *, now_ms: int, keep_deletes: bool, memory_bytes: int, reserve_bytes: int
     ) -> CleanJob:
-        """All that the cleaner must know. Raises CorruptFile, OSError."""
+        """Collect the cleaner's inputs for *plan*. Raises CorruptFile, OSError."""
         settings = self._log.settings
         sources = tuple(
             Source(base=segment.base, next_base=next_base, size_bytes=segment.size_bytes, append_ms=segment.append_ms)
@@ -95,10 +95,10 @@ class Compaction:
         )
 
     def swap_in(self, group: CleanedGroup) -> bool:
-        """Readers see the cleaned segment from now on. False when an old one went meanwhile: then give the rest up,
-        for a tombstone must not go before what it deletes.
+        """Replace the group's segments with the compacted one. Return False if one of them was deleted meanwhile.
 
-        Raises DiskFull and OSError (the same holds), and StorageFailed: a restart finishes it.
+        After False, DiskFull or OSError, abandon the remaining groups: a tombstone must not be removed before the
+        records that it deletes. After StorageFailed, a restart completes the swap.
         """
         log = self._log
         try:
@@ -108,44 +108,44 @@ class Compaction:
             raise
 
     def flush(self) -> None:
-        """Make the swaps so far durable; in any thread. Raises OSError."""
+        """Make the completed swaps durable. Safe in any thread. Raises OSError."""
         self._context.disk.fsync_dir(self._log.directory)
 
     def finished(self, report: CleanReport) -> None:
-        """All swaps of a cleaning are durable."""
+        """Record a finished run, after all its swaps are durable."""
         self.cleaned_to = max(self.cleaned_to or 0, report.cleaned_to)
         self.finished_ms, self.problem = self._context.clock.now_ms(), None
 
     def unindexed(self, error: CorruptFile) -> Callable[[], bool] | None:
-        """What finds out, in any thread, whether the cleaning met *error* only since a segment's `.txnindex` is missing
-        altogether; None when it did not. It raises CorruptFile, OSError."""
+        """Return a function that checks, in any thread, whether a missing `.txnindex` caused *error*, or None if it
+        cannot have. The function raises CorruptFile, OSError."""
         segment = self._segments[self._segments.find(error.position)]
         if error.reason != UNNAMED or segment.has_txn_index:
             return None
         return lambda: bool(find_aborted(segment.directory, segment.base, segment.size_bytes))
 
     def expect_index(self, error: CorruptFile) -> None:
-        """There must be one: it is made again on its next use."""
+        """Mark the segment as having a `.txnindex`, so that its next use rebuilds the file."""
         self._segments[self._segments.find(error.position)].has_txn_index = True
 
     def _aborted(self, start: int, stop: int) -> tuple[AbortedEntry, ...]:
-        """Aborted transactions that reach into [start, stop), wherever their markers are."""
-        found: list[AbortedEntry] = []
+        """Return the aborted transactions that overlap [start, stop), including those whose marker is later."""
+        entries: list[AbortedEntry] = []
         for at in range(self._segments.find(start), len(self._segments)):
             segment = self._segments[at]
             if not segment.has_txn_index:
                 continue
             for entry in self._context.indexes.aborted(segment, self._segments.next_base(at)).since(start):
                 if entry.first_offset < stop:
-                    found.append(entry)
+                    entries.append(entry)
                 if entry.last_stable >= stop:
-                    return tuple(found)
-        return tuple(found)
+                    return tuple(entries)
+        return tuple(entries)
 
     def _last_batches(self) -> tuple[LastBatch, ...]:
         return tuple(
-            LastBatch(one.producer_id, one.batches[-1].last_offset if one.batches else None, one.epoch)
-            for one in self._producers().producers
+            LastBatch(state.producer_id, state.batches[-1].last_offset if state.batches else None, state.epoch)
+            for state in self._producers().producers
         )
 
     def _first_timestamp(self, view: SegmentView) -> int | None:

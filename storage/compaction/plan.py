@@ -1,7 +1,7 @@
-"""Whether a partition is to be cleaned now, and which part of it: a pure function of its view and the time.
+"""Decides whether and how far to compact a partition. The functions are pure.
 
-Kafka's rules, and two of tierd: nothing that is not flushed (files under way to the disk are not replaced), and with a
-bucket only segments above its copied end, for what lies there cannot be written again.
+Two rules are added to Kafka's. Unflushed segments are not compacted, so that no file is replaced during its flush.
+Uploaded segments are not compacted, because their remote copies cannot be rewritten.
 """
 
 from collections.abc import Callable, Sequence
@@ -10,12 +10,12 @@ from dataclasses import dataclass
 from tierd.storage.view import PartitionView, SegmentView
 
 FirstTimestamp = Callable[[SegmentView], int | None]
-"""Largest timestamp of a segment's first batch; None when it has none. Only asked when max.compaction.lag.ms is set."""
+"""Returns the max timestamp of a segment's first batch, or None. Called only if max.compaction.lag.ms is set."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CleanPlan:
-    """Clean the segments of [start, stop); keys are looked for in [first_dirty, stop)."""
+    """Compact the segments in [start, stop), building the offset map from [first_dirty, stop)."""
 
     start: int
     first_dirty: int
@@ -25,26 +25,24 @@ class CleanPlan:
 
     @property
     def ratio(self) -> float:
-        """Of several partitions the dirtiest is cleaned first."""
+        """The dirty ratio. The partition with the highest one is compacted first."""
         return self.dirty_bytes / (self.clean_bytes + self.dirty_bytes)
 
 
 def plan_clean(
     view: PartitionView, copied_to: int | None, first_timestamp: FirstTimestamp, now_ms: int
 ) -> CleanPlan | None:
-    """None when there is nothing to clean, or too little yet."""
-    found = cleanable(view, copied_to, now_ms)
-    if found is None or found.ratio > view.settings.min_cleanable_dirty_ratio:
-        return found
-    dirty = [segment for segment in view.closed if segment.next_base > found.first_dirty]
-    return found if _overdue(view, dirty, first_timestamp, now_ms) else None
+    """Return the range to compact, or None if it is neither dirty enough nor overdue."""
+    plan = cleanable(view, copied_to, now_ms)
+    if plan is None or plan.ratio > view.settings.min_cleanable_dirty_ratio:
+        return plan
+    dirty = [segment for segment in view.closed if segment.next_base > plan.first_dirty]
+    return plan if _is_overdue(view, dirty, first_timestamp, now_ms) else None
 
 
 def cleanable(view: PartitionView, copied_to: int | None, now_ms: int) -> CleanPlan | None:
-    """All that may be cleaned now, worth it or not; None when nothing of it is dirty.
-
-    Safety: never the active segment, never at or above the last stable offset or the recovery point, never a segment
-    that begins below *copied_to*.
+    """Return the cleanable range regardless of its dirty ratio, or None if it has no dirty bytes. It excludes the
+    active segment, offsets from the last stable offset or recovery point on, and segments that start below *copied_to*.
     """
     settings = view.settings
     segments = [segment for segment in view.closed if segment.base >= (copied_to or 0)]
@@ -55,32 +53,34 @@ def cleanable(view: PartitionView, copied_to: int | None, now_ms: int) -> CleanP
     dirty = [segment for segment in segments if segment.next_base > first_dirty]
     limit = min(view.last_stable, view.recovery_point)
     if settings.min_compaction_lag_ms > 0:
-        limit = min(limit, _young_from(dirty, now_ms - settings.min_compaction_lag_ms))
-    free = [segment for segment in dirty if segment.next_base <= limit]
-    dirty_bytes = sum(segment.size_bytes for segment in free)
+        limit = min(limit, _first_too_recent(dirty, now_ms - settings.min_compaction_lag_ms))
+    eligible = [segment for segment in dirty if segment.next_base <= limit]
+    dirty_bytes = sum(segment.size_bytes for segment in eligible)
     if not dirty_bytes:
         return None
     clean_bytes = sum(segment.size_bytes for segment in segments if segment.base < first_dirty)
     return CleanPlan(
         start=start,
         first_dirty=first_dirty,
-        stop=free[-1].next_base,
+        stop=eligible[-1].next_base,
         dirty_bytes=dirty_bytes,
         clean_bytes=clean_bytes,
     )
 
 
-def _young_from(dirty: Sequence[SegmentView], before_ms: int) -> int:
-    """Base of the first segment with a record later than *before_ms*; the end of all when there is none. Not later than
-    its last append, whatever the record says: else one from the future would keep all from being cleaned, for ever."""
+def _first_too_recent(dirty: Sequence[SegmentView], before_ms: int) -> int:
+    """Return the base offset of the first segment newer than *before_ms*, or the end of all of them. A segment's time
+    is capped at its last append, so that a future timestamp cannot block compaction."""
     for segment in dirty:
         if segment.age_anchor_ms > before_ms:
             return segment.base
     return dirty[-1].next_base if dirty else 0
 
 
-def _overdue(view: PartitionView, dirty: Sequence[SegmentView], first_timestamp: FirstTimestamp, now_ms: int) -> bool:
-    """Whether the oldest of the dirty segments has waited for max.compaction.lag.ms."""
+def _is_overdue(
+    view: PartitionView, dirty: Sequence[SegmentView], first_timestamp: FirstTimestamp, now_ms: int
+) -> bool:
+    """Return whether the oldest dirty segment is older than max.compaction.lag.ms."""
     lag_ms = view.settings.max_compaction_lag_ms
     if lag_ms is None:
         return False

@@ -1,7 +1,4 @@
-"""Records as bytes: just enough of each is parsed to decide about it and to copy it (storage/FORMAT.md, "Record").
-
-A cleaning sees millions of them, so this makes tuples and no objects.
-"""
+"""Parses just enough of each record to compact and copy it. Tuples are used because there are millions of them."""
 
 from collections.abc import Iterable
 
@@ -10,45 +7,45 @@ from tierd.storage.compression import decompress
 from tierd.storage.header import HEADER_BYTES, BatchHeader
 
 RawRecord = tuple[int, int, bytes | None, bool, int, int, int]
-"""Offset delta, timestamp delta, key, whether it has a value; in the payload: where the record starts, where its
-offset delta starts, and its end."""
+"""Offset delta, timestamp delta, key, whether it has a value, and the payload positions of the record's start, its
+offset delta and its end."""
 
-_NONE = 1
-"""The length -1, zigzag."""
-_MOST_SHIFT = 63
+_NULL = 1
+"""The zigzag encoding of the length -1."""
+_MAX_SHIFT = 63
 
 
 def plain_payload(batch: memoryview, header: BatchHeader, where: str) -> bytes:
-    """The records of a batch, decompressed. Raises CorruptFile."""
+    """Return the decompressed records of a batch. Raises CorruptFile."""
     return decompress(header.codec, batch[HEADER_BYTES : header.size_bytes], where=where)
 
 
 def raw_records(payload: bytes, count: int, where: str) -> list[RawRecord]:
-    """The *count* records of *payload*, which must be all of it. Raises CorruptFile."""
-    found: list[RawRecord] = []
-    end = _walk(payload, range(count), found, where)
+    """Parse the *count* records that make up *payload*. Raises CorruptFile."""
+    records: list[RawRecord] = []
+    end = _parse_checked(payload, range(count), records, where)
     if end != len(payload):
-        raise CorruptFile(where, 0, f"{len(payload) - end} bytes after the last of {count} records")
-    return found
+        raise CorruptFile(where, 0, f"{len(payload) - end} extra bytes after {count} records")
+    return records
 
 
 def records_at(payload: bytes, numbers: Iterable[int], where: str) -> list[RawRecord]:
-    """The records with these *numbers*, ascending; of others only the length is read. Raises CorruptFile."""
-    found: list[RawRecord] = []
-    _walk(payload, numbers, found, where)
-    return found
+    """Parse the records with the ascending indexes *numbers*, and skip the others. Raises CorruptFile."""
+    records: list[RawRecord] = []
+    _parse_checked(payload, numbers, records, where)
+    return records
 
 
-def _walk(payload: bytes, numbers: Iterable[int], found: list[RawRecord], where: str) -> int:
-    """Fill *found*; where the last record ends."""
+def _parse_checked(payload: bytes, numbers: Iterable[int], found: list[RawRecord], where: str) -> int:
+    """Add the selected records to *found*, and return the position after the last one."""
     try:
-        return _walk_on(payload, numbers, found)
+        return _parse(payload, numbers, found)
     except (IndexError, ValueError) as error:
-        raise CorruptFile(where, 0, f"broken record after {len(found)} good ones: {error}") from error
+        raise CorruptFile(where, 0, f"invalid record after {len(found)} valid ones: {error}") from error
 
 
 def skip(payload: bytes, begin: int, count: int) -> int:
-    """Where the record *count* records after the one at *begin* is. Raises IndexError, ValueError."""
+    """Return the position after the *count* records at *begin*. Raises IndexError, ValueError."""
     for _ in range(count):
         length = payload[begin]
         if length < 0x80:
@@ -61,11 +58,9 @@ def skip(payload: bytes, begin: int, count: int) -> int:
     return begin
 
 
-def _walk_on(payload: bytes, numbers: Iterable[int], found: list[RawRecord]) -> int:
-    """The work of `_walk`. Raises IndexError, ValueError.
-
-    Written out for speed: lengths and deltas of one and two bytes, nearly all, cost no call.
-    """
+def _parse(payload: bytes, numbers: Iterable[int], found: list[RawRecord]) -> int:
+    """Varints of one and two bytes, which are nearly all, are decoded inline for speed. Raises IndexError,
+    ValueError."""
     begin, size, add, ahead = 0, len(payload), found.append, 0
     for number in numbers:
         begin = begin if number == ahead else skip(payload, begin, number - ahead)
@@ -91,20 +86,20 @@ def _walk_on(payload: bytes, numbers: Iterable[int], found: list[RawRecord]) -> 
         if key_bytes >= 0x80:
             key_bytes, at = longer(payload, at, key_bytes)
         key = None
-        if key_bytes != _NONE:
+        if key_bytes != _NULL:
             key = payload[at : at + (key_bytes >> 1)]
             at += key_bytes >> 1
         value_bytes = payload[at]
         if stop > size or at >= stop or (length | delta) & 1 or time >> 64:
-            raise ValueError("its fields do not fit")
-        add((delta >> 1, (time >> 1) ^ -(time & 1), key, value_bytes != _NONE, begin, deltas_at, stop))
+            raise ValueError("the fields do not fit in the record")
+        add((delta >> 1, (time >> 1) ^ -(time & 1), key, value_bytes != _NULL, begin, deltas_at, stop))
         begin = stop
     return begin
 
 
 def longer(payload: bytes, at: int, first: int) -> tuple[int, int]:
-    """A varint of more than one byte, *first* before *at*, as it is stored (zigzag not undone); the position after.
-    Raises IndexError, ValueError."""
+    """Decode a multi-byte varint whose byte *first* precedes position *at*. Return the value, still zigzag-encoded, and
+    the position after it. Raises IndexError, ValueError."""
     byte = payload[at]
     if byte < 0x80:
         return first & 0x7F | byte << 7, at + 1
@@ -112,7 +107,7 @@ def longer(payload: bytes, at: int, first: int) -> tuple[int, int]:
     while byte >= 0x80:
         value |= (byte & 0x7F) << shift
         shift += 7
-        if shift > _MOST_SHIFT:
+        if shift > _MAX_SHIFT:
             raise ValueError("a varint of more than ten bytes")
         at += 1
         byte = payload[at]

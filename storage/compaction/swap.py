@@ -1,11 +1,11 @@
-"""Putting a cleaned segment in the place of those it was made of, in steps of which any prefix can be finished.
+"""Replaces segments with their compacted version, in steps that startup can finish or undo after a crash.
 
-1. `.cleaned` becomes `.swap`, the log last: from then on a start finishes the swap (leftovers.py), before it undoes it.
-2. The old files get `.deleted` names; readers keep their descriptors.
-3. `.swap` gets the final name, the log last.
+1. Rename `.cleaned` to `.swap`, the log last. Startup undoes the swap before this point, and finishes it after.
+2. Rename the old files to `.deleted`. Readers keep their descriptors.
+3. Rename `.swap` to the final names, the log last.
 
-Renames within a folder last in the order in which they were made (as `trash.py` assumes), so no step waits for the
-disk; whoever notes that the range is clean must fsync the folder first.
+Renames within a directory are assumed to persist in order, so no step needs an fsync. The caller must fsync the
+directory before it records the range as compacted.
 """
 
 from collections.abc import Sequence
@@ -26,17 +26,17 @@ _LOG_LAST = (Suffix.TXN_INDEX, Suffix.TIME_INDEX, Suffix.INDEX, Suffix.LOG)
 
 
 def sources_of(segments: Segments, group: CleanedGroup) -> int | None:
-    """Number of the first of the closed segments that *group* was made of; None unless all are there, side by side."""
+    """Return the index of the first segment that *group* replaces, or None unless all are present and adjacent."""
     first = segments.find(group.base)
-    found = [segment.base for segment in segments.closed[first : first + len(group.bases)]]
-    return first if tuple(found) == group.bases else None
+    bases = [segment.base for segment in segments.closed[first : first + len(group.bases)]]
+    return first if tuple(bases) == group.bases else None
 
 
 def swap_in(context: LogContext, segments: Segments, snapshots: Snapshots, group: CleanedGroup, delay_ms: int) -> bool:
-    """False, and the cleaned files are gone, when one of the old segments is not there any more.
+    """Swap in *group*. If one of its old segments is gone, delete the `.cleaned` files and return False.
 
-    Loop thread only. Raises DiskFull or OSError when the swap could not begin (nothing has changed then), and
-    StorageFailed when it could not be finished: the log must not be written to.
+    Event loop thread only. After DiskFull or OSError nothing has changed. After StorageFailed the swap is incomplete,
+    and the log must not be written to.
     """
     disk, directory = context.disk, segments.first.directory
     first = sources_of(segments, group)
@@ -46,13 +46,13 @@ def swap_in(context: LogContext, segments: Segments, snapshots: Snapshots, group
     try:
         _rename(disk, directory, group, Mark.CLEANED, Mark.SWAP)
     except (DiskFull, OSError):
-        for mark in (Mark.SWAP, Mark.CLEANED):  # in this order: without `.cleaned` a start would finish the swap
+        for mark in (Mark.SWAP, Mark.CLEANED):  # in this order, because startup finishes a swap that has no `.cleaned`
             drop_files(disk, directory, group.base, mark)
         raise
     try:
         _replace(context, segments, snapshots, group, first, delay_ms)
     except (DiskFull, OSError) as error:
-        raise StorageFailed(f"{directory}: a cleaned segment is only half swapped in: {error}") from error
+        raise StorageFailed(f"cannot finish swapping in a compacted segment in {directory}: {error}") from error
     return True
 
 
@@ -65,12 +65,12 @@ def _replace(
     old = segments.replace(first, len(group.bases), fresh)
     for segment in old:
         context.indexes.forget(segment)
-    _throw(context, snapshots, old, delay_ms)
+    _delete_old_segments(context, snapshots, old, delay_ms)
     _rename(context.disk, directory, group, Mark.SWAP, Mark.NONE)
 
 
-def _throw(context: LogContext, snapshots: Snapshots, old: Sequence[Segment], delay_ms: int) -> None:
-    """The first segment's snapshot stays: it says what lies below the base, which is still a segment's."""
+def _delete_old_segments(context: LogContext, snapshots: Snapshots, old: Sequence[Segment], delay_ms: int) -> None:
+    """Delete the old segments, but keep the first one's snapshot, because the new segment has the same base offset."""
     for segment in old[1:]:
         snapshots.forget(segment.base)
     context.trash.throw(old[1:], delay_ms)

@@ -1,7 +1,7 @@
-"""Which batches of a walk belong to aborted transactions, and which markers nothing refers to any more.
+"""Tracks which batches of a compaction pass are aborted, and which transaction markers can be removed.
 
-A marker may go once a walk over everything below it has met no batch of its transaction. Its entry in the `.txnindex`
-goes with the last batch of the data, before the marker does: so no index ever names a transaction without a marker.
+A marker can be removed once a full pass finds no batch of its transaction. Its `.txnindex` entry is removed with the
+last data batch, before the marker, so an index never lists a transaction without a marker.
 """
 
 from collections.abc import Iterable
@@ -13,58 +13,57 @@ from tierd.storage.header import BatchHeader
 from tierd.storage.records import iter_records
 from tierd.storage.txnindex import AbortedEntry
 
-UNNAMED = "no .txnindex names the transaction that is aborted here"
-"""Reason of a CorruptFile whose position is the offset of the marker."""
+UNNAMED = "an abort marker has no entry in the .txnindex"
+"""The reason of a CorruptFile whose position is the marker's offset."""
 
 
-class _Open:
-    """An aborted transaction that the walk is in."""
+class _AbortedTransaction:
+    """An aborted transaction that has started at the current offset."""
 
-    __slots__ = ("marker_offset", "met")
+    __slots__ = ("has_data", "marker_offset")
 
     def __init__(self, marker_offset: int) -> None:
         self.marker_offset = marker_offset
-        self.met = False
-        """Whether a batch of it was met."""
+        self.has_data = False
 
 
 class Transactions:
-    """Fed with every batch of a walk in offset order. *aborted*: all aborted transactions that reach into the walk."""
+    """Must be given every batch in offset order. *aborted* lists all aborted transactions that overlap the pass."""
 
     def __init__(self, aborted: Iterable[AbortedEntry]) -> None:
         entries = list(aborted)
         self._by_marker = {entry.marker_offset: entry for entry in entries}
-        self._ahead = [(entry.first_offset, entry.producer_id, entry.marker_offset) for entry in entries]
-        heapify(self._ahead)
-        self._aborted: dict[int, _Open] = {}
-        """By producer."""
+        self._upcoming = [(entry.first_offset, entry.producer_id, entry.marker_offset) for entry in entries]
+        heapify(self._upcoming)
+        self._aborted: dict[int, _AbortedTransaction] = {}
+        """Keyed by producer id."""
         self._committed: set[int] = set()
-        """Producers with batches met of a transaction that was not aborted."""
+        """The producers with data batches in a transaction that is not aborted."""
 
     def on_data(self, header: BatchHeader) -> bool:
-        """Whether the batch was aborted."""
+        """Return whether the data batch belongs to an aborted transaction."""
         if not header.transactional:
             return False
         self._advance(header.last_offset)
         aborted = self._aborted.get(header.producer_id)
         if aborted is not None and header.base_offset < aborted.marker_offset:
-            aborted.met = True
+            aborted.has_data = True
             return True
         self._committed.add(header.producer_id)
         return False
 
     def on_control(self, header: BatchHeader, batch: memoryview, where: str) -> bool:
-        """Whether no batch of the marker's transaction was met. Raises CorruptFile, also when records were taken for
-        committed that it aborts: they would take the place of what was committed."""
+        """Return whether the marker's transaction has no batches left. Raise CorruptFile if it aborts records that were
+        treated as committed, because they would supersede committed ones."""
         self._advance(header.last_offset)
         if not header.count:
-            return True  # it was emptied when nothing referred to it any more
+            return True  # an earlier run emptied it because its transaction had no batches
         kind, _ = parse_control(next(iter_records(batch, header, where)))
         if kind == ControlType.ABORT:
             aborted = self._aborted.pop(header.producer_id, None)
             if aborted is None and header.producer_id in self._committed:
                 raise CorruptFile(where, header.base_offset, UNNAMED)
-            return aborted is None or not aborted.met
+            return aborted is None or not aborted.has_data
         if kind == ControlType.COMMIT:
             if header.producer_id not in self._committed:
                 return True
@@ -72,11 +71,11 @@ class Transactions:
         return False
 
     def entry_of(self, marker_offset: int) -> AbortedEntry | None:
-        """The index entry of the abort marker at this offset."""
+        """Return the `.txnindex` entry of the abort marker at this offset."""
         return self._by_marker.get(marker_offset)
 
     def _advance(self, offset: int) -> None:
-        """Enter the transactions that have begun; of two of one producer the later, for the earlier has ended."""
-        while self._ahead and self._ahead[0][0] <= offset:
-            _, producer_id, marker_offset = heappop(self._ahead)
-            self._aborted[producer_id] = _Open(marker_offset)
+        """Activate the transactions that start by *offset*. A producer's later one replaces its earlier one."""
+        while self._upcoming and self._upcoming[0][0] <= offset:
+            _, producer_id, marker_offset = heappop(self._upcoming)
+            self._aborted[producer_id] = _AbortedTransaction(marker_offset)

@@ -1,4 +1,4 @@
-"""Finishes or undoes an interrupted swap of cleaned segments; `inspection.resolve_files` decides which."""
+"""Cleans up the temporary, `.cleaned`, `.swap` and `.deleted` files of an interrupted run (ENGINE.md, "Recovery")."""
 
 from collections.abc import Iterable
 from pathlib import Path
@@ -27,14 +27,14 @@ def settle_swaps(
     cleaned: Iterable[SegmentFile],
     swaps: Iterable[SegmentFile],
 ) -> None:
-    """Resolve the given files and update *present*. Deprecated: use `leftovers.tidy`. Raises OSError."""
+    """Resolve the given files and update *present*. Deprecated: use `clean_up_leftovers`. Raises OSError."""
     listing = [segment_file(offset, suffix) for suffix, offsets in present.items() for offset in offsets]
     listing += (segment_file(file.offset, file.suffix, file.mark) for file in (*cleaned, *swaps))
     present.update(apply_repairs(resolve_files(directory, listing), disk))
 
 
 def end_of(path: Path, base: int) -> int:
-    """The offset after the last batch of a log."""
+    """Return the offset after the last batch of the `.log` at *path*."""
     end = base + 1
     with path.open("rb") as file:
         for _, _, last, _ in heads(file.fileno(), 0, path.stat().st_size, str(path)):

@@ -10,7 +10,7 @@ from typing_extensions import Buffer
 
 from tierd.base.errors import DiskFull
 
-_NO_SPACE_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT})
+_FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
 _FILE_MODE = 0o644
 
 
@@ -20,7 +20,7 @@ def _translate_disk_full(path: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        if error.errno in _NO_SPACE_ERRNOS:
+        if error.errno in _FULL:
             raise DiskFull(f"{path}: {error.strerror}; free space on this file system") from error
         raise
 
@@ -42,7 +42,7 @@ class PosixFile:
         try:
             written = os.pwrite(self._fd, data, position)
         except OSError as error:
-            if error.errno in _NO_SPACE_ERRNOS:
+            if error.errno in _FULL:
                 raise DiskFull(f"{self._path}: {error.strerror}; free space on this file system") from error
             raise
         view = memoryview(data)

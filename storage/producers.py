@@ -277,7 +277,7 @@ class Producers:
 
 def _check_epoch(producer: Producer, epoch: int, *, rise: int = 0) -> None:
     if epoch < producer.epoch + rise:
-        raise ProducerFenced(f"producer {producer.producer_id}: epoch {epoch} is fenced by epoch {producer.epoch}")
+        raise ProducerFenced(f"producer {producer.producer_id}: epoch {epoch} is fenced; the log has {producer.epoch}")
 
 
 def _batch_metadata(header: BatchHeader) -> WrittenBatch:

@@ -236,7 +236,7 @@ class _SegmentRepair:
         lost: Gap | None,
         covered: Sequence[Segment],
         gaps: Gaps,
-        told: Told,
+        on_repaired: Told,
     ) -> None:
         self._context = context
         self._name = name
@@ -245,7 +245,7 @@ class _SegmentRepair:
         self._lost = lost
         self._contained = covered
         self._gaps = gaps
-        self._on_repaired = told
+        self._on_repaired = on_repaired
         self._directory = segment.directory
         self._staged = context.indexes.unsettled(segment)
         self._inode = os.stat(segment.handle.path).st_ino

@@ -86,11 +86,11 @@ class TxnListed:
                 "cannot delete the transaction index inventory", extra={"file": str(self._path), "why": str(error)}
             )
 
-    def _save(self, anew: bool) -> None:
+    def _save(self, recompute: bool) -> None:
         """After a write error, the next change retries. Without an inventory, tierd merely behaves like Kafka."""
         with self._lock:
             try:
-                known = {} if anew else self._listed
+                known = {} if recompute else self._listed
                 listed = {base: self._checksum(segment, known.get(base)) for base, segment in self._wanted.items()}
                 if listed != self._listed:
                     make_folder(self._disk, self._path.parent)

@@ -43,7 +43,7 @@ def test_a_full_disk_is_that_and_gives_its_ballast(disk: Path) -> None:
     held = (disk / BALLAST).stat()
     assert held.st_size == ballast.ballast_bytes(disk) == held.st_blocks * 512
     filler = mounts.fill(disk)
-    with pytest.raises(DiskFull, match="no room"):
+    with pytest.raises(DiskFull, match="free space on this file system"):
         write(db, path, 2, 64 << 10)
     assert not (disk / BALLAST).exists()
     write(db, path, 3, 64 << 10)
@@ -101,7 +101,7 @@ def test_a_lock_is_no_damage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     other.execute("BEGIN EXCLUSIVE")
     other.execute("INSERT INTO meta VALUES ('c', 'd')")
     for opening in (open_catalog, Registry.open):
-        with pytest.raises(StartRefused, match="another program has it open"):
+        with pytest.raises(StartRefused, match="is locked by another process"):
             opening(path)
     other.execute("COMMIT")
     other.close()

@@ -66,11 +66,11 @@ def test_it_can_begin_at_any_batch() -> None:
 @pytest.mark.parametrize(
     ("name", "good", "reason"),
     [
-        ("rd-torn-tail-0", 0, "batch of 399 bytes, only 388 are there"),
-        ("rd-batch-longer-than-file-0", 0, "batch of 19962 bytes, only 399 are there"),
+        ("rd-torn-tail-0", 0, "truncated batch: 388 of 399 bytes"),
+        ("rd-batch-longer-than-file-0", 0, "truncated batch: 399 of 19962 bytes"),
         ("rd-flip-last-0", 0, "the CRC does not match"),
-        ("rd-zero-tail-0", 1, "no batch begins here (magic 0, 12 bytes)"),
-        ("rd-garbage-tail-0", 1, "batch magic 55, only 0 to 2 are known"),
+        ("rd-zero-tail-0", 1, "invalid batch header (magic 0, 12 bytes)"),
+        ("rd-garbage-tail-0", 1, "unknown batch magic 55: expected 0 to 2"),
     ],
 )
 def test_damaged_tails_end_where_kafka_cuts_them(name: str, good: int, reason: str) -> None:
@@ -96,8 +96,8 @@ def _renumbered(*bases: int) -> Iterator[bytes]:
 @pytest.mark.parametrize(
     ("bases", "good", "reason"),
     [
-        ((9,), 0, "offsets 9 to 10 where 10 or later must follow"),
-        ((10, 11), 1, "offsets 11 to 12 where 12 or later must follow"),
+        ((9,), 0, "offsets 9 to 10, expected 10 or later"),
+        ((10, 11), 1, "offsets 11 to 12, expected 12 or later"),
         ((10, 12, 8), 2, "offsets 8 to 9"),
         ((10, 10 + 2**31 - 1), 1, "too far from the segment's base 10"),
         ((-5,), 0, "offsets -5 to -4"),

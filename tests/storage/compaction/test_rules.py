@@ -221,7 +221,7 @@ def lose_the_index_of_an_abort(writer: Writer, *, listed: bool) -> None:
 def test_an_abort_that_no_index_names_stops_the_cleaning(writer: Writer) -> None:
     """Else what it aborts would take the place of what was committed before."""
     lose_the_index_of_an_abort(writer, listed=False)
-    with pytest.raises(CorruptFile, match="names the transaction"):
+    with pytest.raises(CorruptFile, match="has no entry in the .txnindex"):
         writer.clean()
     assert writer.left()[:2] == [(0, "a", "1"), (1, "a", "2")]
 
@@ -329,7 +329,7 @@ def test_what_was_cleaned_before_a_full_disk_is_good(suffix: str, writer: Writer
     bases = [source.base for source in job.sources]
     told: list[int] = []
     disk = _FullAt(f"{bases[2]:020d}.{suffix}.cleaned")
-    with pytest.raises(DiskFull, match="no room"):
+    with pytest.raises(DiskFull, match="free space on this file system"):
         Cleaner(job, disk, lambda group: told.append(group.base), lambda: False).run()
     assert told == bases[:2]
     assert not list(writer.log.directory.glob(f"{bases[2]:020d}.*.cleaned"))

@@ -100,7 +100,7 @@ def test_a_swap_that_stops_half_way_ends_the_appends_and_a_start_finishes_it(tmp
     blocked = log.directory / f"{groups[0].base:020d}.log.deleted"
     blocked.mkdir()
     (blocked / "x").touch()
-    with pytest.raises(StorageFailed, match="half swapped"):
+    with pytest.raises(StorageFailed, match="cannot finish swapping"):
         log.compaction.swap_in(groups[0])
     with pytest.raises(StorageFailed, match="restart"):
         history.write(log, 1)

@@ -53,7 +53,7 @@ def test_identity_is_made_once_and_kept(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("node_id", "cluster_id", "text"),
-    [(2, None, "node 1's"), (1, "another", "cluster 6fmgaZE7TAOGXaa1yCC_Cg")],
+    [(2, None, "belongs to node 1"), (1, "another", "cluster 6fmgaZE7TAOGXaa1yCC_Cg")],
 )
 def test_somebody_elses_directory_is_refused(node_id: int, cluster_id: str | None, text: str, tmp_path: Path) -> None:
     place = Place(tmp_path)

@@ -216,7 +216,7 @@ def test_a_replica_that_lacks_an_abort_gives_nothing_as_committed(beside: Beside
     beside.writer.append(batch(2, producer=(7, 0, 0), attributes=TRANSACTIONAL), now_ms=T0, in_transaction=True)
     beside.catch_up(end=3, stable=3)
     assert beside.log.read(0, 10_000, committed=True) is EMPTY_SLICE
-    with pytest.raises(ReadFailed, match="not known here yet"):
+    with pytest.raises(ReadFailed, match="not known yet"):
         beside.log.aborted(0, 2)
 
 

@@ -147,4 +147,4 @@ def test_a_log_that_has_lost_its_end_says_so(clean: bool, tmp_path: Path, caplog
     if not clean:
         (place.data / CLEAN_SHUTDOWN).unlink()
     assert place.open().logs[TP].log_end == 2
-    assert "the log has lost its end" in caplog.text
+    assert "the log ends below its recovery point" in caplog.text

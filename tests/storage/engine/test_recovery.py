@@ -165,7 +165,7 @@ def test_a_directory_without_partition_metadata_is_read_and_no_more(tmp_path: Pa
     log = directory.read_only[tp]
     source = golden("kafka") / "damaged" / "rd-no-partition-metadata-0"
     assert log_bytes(log) == b"".join(path.read_bytes() for path in sorted(source.glob("*.log")))
-    with pytest.raises(ReadOnly, match="nobody knows its topic's id"):
+    with pytest.raises(ReadOnly, match="its topic id is unknown"):
         log.append(batch(), now_ms=T0)
     with pytest.raises(ReadOnly):
         log.end_transaction(7, 0, 0, commit=True, now_ms=T0)

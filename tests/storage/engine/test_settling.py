@@ -136,7 +136,7 @@ def test_a_loss_that_only_the_indexes_tell_of_is_named(
     kept = [offset for offset in range(0, 120, 2) if not start <= offset < ranges[1][1]]
     assert [header.base_offset for _, header in walk(log_bytes(log))] == kept
     assert (log.gaps, log.log_start) == (((start, ranges[1][1]),), 0)
-    assert ("the .log of a segment is gone" in caplog.text) == (damage is gone)
+    assert ("its .log is missing" in caplog.text) == (damage is gone)
     directory.close(clean=True)
     again = place.open().logs[TP]
     assert [header.base_offset for _, header in walk(log_bytes(again))] == kept
@@ -218,7 +218,7 @@ def test_a_log_start_beyond_the_end_is_said_to_be_that(tmp_path: Path, caplog: p
     log = place.open().logs[TP]
     log.begin(1, 0)
     assert (log.log_start, log.log_end) == (1000, 1000)
-    assert "log start lies beyond the log end" in caplog.text
+    assert "log start offset is above the log end offset" in caplog.text
     assert place.set_aside_files()
 
 

@@ -35,7 +35,7 @@ def test_the_end_of_a_transaction_is_written_once(log: Log) -> None:
     assert not wrote
     assert log.aborted(0, 3) == (AbortedTxn(7, 0),)
     log.append(transactional(0, 1), now_ms=T0, in_transaction=True)
-    with pytest.raises(ProducerFenced, match="epoch 1 is known"):
+    with pytest.raises(ProducerFenced, match="is fenced; the log has 1"):
         log.end_transaction(7, 1, 4, commit=True, now_ms=T0, raised=True)
     assert log.end_transaction(7, 1, 4, commit=True, now_ms=T0)  # a tool, or a client that raises no epochs
     assert (log.log_end, log.last_stable) == (6, 6)

@@ -110,7 +110,7 @@ def test_a_broken_log_is_not_read_through_again_for_each_who_asks(
     for _ in range(5):
         with pytest.raises(CorruptFile):
             log.read(8, 100, committed=False)
-    assert caplog.text.count("rebuilding it") == 1
+    assert caplog.text.count("rebuilding a") == 1
 
 
 TIMES = {

@@ -125,11 +125,11 @@ def test_the_log_append_bit_comes_and_goes() -> None:
 @pytest.mark.parametrize(
     ("change", "reason"),
     [
-        ({"magic": 3}, "byte 7: batch magic 3, only 0 to 2 are known"),
-        ({"magic": 1}, r"byte 7: no batch begins here \(magic 1"),
-        ({"magic": 0}, r"byte 7: no batch begins here \(magic 0"),
-        ({"size_bytes": 60}, "byte 7: batch of 60 bytes"),
-        ({"size_bytes": -5}, "byte 7: batch of -5 bytes"),
+        ({"magic": 3}, "byte 7: unknown batch magic 3: expected 0 to 2"),
+        ({"magic": 1}, r"byte 7: invalid batch header \(magic 1"),
+        ({"magic": 0}, r"byte 7: invalid batch header \(magic 0"),
+        ({"size_bytes": 60}, "byte 7: batch size 60 is below"),
+        ({"size_bytes": -5}, "byte 7: batch size -5 is below"),
     ],
 )
 def test_headers_that_cannot_be(change: dict[str, int], reason: str) -> None:
@@ -141,7 +141,7 @@ def test_headers_that_cannot_be(change: dict[str, int], reason: str) -> None:
 def test_a_header_needs_its_61_bytes_only() -> None:
     raw = encode_batch([Record(0, 5, b"k" * 1000)])
     assert parse_header(raw[:HEADER_BYTES]).size_bytes == len(raw) == size_at(raw)
-    with pytest.raises(CorruptFile, match="no room for a batch header"):
+    with pytest.raises(CorruptFile, match="truncated batch header"):
         parse_header(raw[: HEADER_BYTES - 1])
 
 
@@ -160,7 +160,7 @@ def test_a_walk_ends_at_the_first_batch_that_is_not_whole() -> None:
     raw = encode_batch([Record(0, 5)]) + encode_batch([Record(1, 6)])
     batches = walk(raw[:-1], "x")
     assert next(batches)[0] == 0
-    with pytest.raises(CorruptFile, match=f"x: byte {len(raw) // 2}: batch of .* only .* are there"):
+    with pytest.raises(CorruptFile, match=f"x: byte {len(raw) // 2}: truncated batch: .* of .* bytes"):
         next(batches)
 
 

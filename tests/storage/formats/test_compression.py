@@ -59,12 +59,12 @@ def test_a_cut_stream_is_no_end(codec: Codec) -> None:
     data = compress(codec, PLAIN)
     empty_stream = 16 if codec is Codec.SNAPPY else 0
     for size in {*range(1, 40), len(data) // 2, len(data) - 1} - {empty_stream}:
-        with pytest.raises(CorruptFile, match=f"here: byte 9: broken {codec.name.lower()} data"):
+        with pytest.raises(CorruptFile, match=f"here: byte 9: corrupt {codec.name.lower()} data"):
             decompress(codec, data[:size], where="here", position=9)
 
 
 def test_a_snappy_block_cannot_claim_what_it_does_not_hold() -> None:
-    with pytest.raises(CorruptFile, match="claims to hold 2147483647"):
+    with pytest.raises(CorruptFile, match="impossible size of 2147483647"):
         decompress(Codec.SNAPPY, b"\xff\xff\xff\xff\x07\x00\x00\x00")
 
 

@@ -9,7 +9,7 @@ from kit.golden import golden
 from tierd.base.errors import CorruptFile
 
 BROKEN = {
-    "rd-bad-index-0/00000000000000000035.index": "byte 0: .* cannot be in a segment that begins at 35",
+    "rd-bad-index-0/00000000000000000035.index": "byte 0: .* is invalid for base offset 35",
     "rd-bad-index-size-0/00000000000000000035.index": "byte 32: 3 stray bytes",
     "rd-bad-snapshot-0/00000000000000000195.snapshot": "byte 2: the CRC does not match",
 }

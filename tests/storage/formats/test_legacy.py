@@ -114,7 +114,7 @@ def test_scan_stops_at_a_torn_or_zero_filled_tail(magic, codec):
 
 def test_torn_v2_header_followed_by_zeros_is_not_a_v0_message():
     batch = v2([7, 8])
-    with pytest.raises(CorruptFile, match="no batch begins here"):
+    with pytest.raises(CorruptFile, match="invalid batch header"):
         parse_header(batch[:16] + bytes(len(batch)))
 
 

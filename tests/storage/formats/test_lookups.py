@@ -51,12 +51,12 @@ def test_entries_are_counted_from_the_front() -> None:
 @pytest.mark.parametrize(
     ("entries", "reason"),
     [
-        ([(5, 60), (5, 90)], "byte 8: entry .* after"),
-        ([(5, 60), (9, 60)], "byte 8: entry .* after"),
-        ([(9, 60), (5, 90)], "byte 8: entry .* after"),
-        ([(-1, 60)], "byte 0: entry .* cannot be in a segment"),
-        ([(5, 0)], "byte 0: entry .* cannot be in a segment"),
-        ([(5, 60), (0, 0), (9, 90)], "byte 8: an empty entry before a used one"),
+        ([(5, 60), (5, 90)], "byte 8: entry .* cannot follow"),
+        ([(5, 60), (9, 60)], "byte 8: entry .* cannot follow"),
+        ([(9, 60), (5, 90)], "byte 8: entry .* cannot follow"),
+        ([(-1, 60)], "byte 0: entry .* is invalid for base offset"),
+        ([(5, 0)], "byte 0: entry .* is invalid for base offset"),
+        ([(5, 60), (0, 0), (9, 90)], "byte 8: an empty entry precedes a used one"),
     ],
 )
 def test_offset_entries_out_of_order(entries: list[tuple[int, int]], reason: str) -> None:
@@ -68,12 +68,12 @@ def test_offset_entries_out_of_order(entries: list[tuple[int, int]], reason: str
 @pytest.mark.parametrize(
     ("entries", "reason"),
     [
-        ([(10, 5), (10, 6)], "byte 12: entry .* after"),
-        ([(10, 5), (11, 5)], "byte 12: entry .* after"),
-        ([(10, 5), (9, 6)], "byte 12: entry .* after"),
-        ([(-4, 5)], "byte 0: entry .* cannot be in a segment"),
-        ([(10, -1)], "byte 0: entry .* cannot be in a segment"),
-        ([(10, 5), (0, 0), (11, 6)], "byte 12: an empty entry before a used one"),
+        ([(10, 5), (10, 6)], "byte 12: entry .* cannot follow"),
+        ([(10, 5), (11, 5)], "byte 12: entry .* cannot follow"),
+        ([(10, 5), (9, 6)], "byte 12: entry .* cannot follow"),
+        ([(-4, 5)], "byte 0: entry .* is invalid for base offset"),
+        ([(10, -1)], "byte 0: entry .* is invalid for base offset"),
+        ([(10, 5), (0, 0), (11, 6)], "byte 12: an empty entry precedes a used one"),
     ],
 )
 def test_time_entries_out_of_order(entries: list[tuple[int, int]], reason: str) -> None:

@@ -41,7 +41,9 @@ def test_a_large_batch_needs_little_memory_while_its_first_records_are_read() ->
 
 
 @pytest.mark.parametrize("codec", Codec)
-@pytest.mark.parametrize(("change", "reason"), [(1, "broken record|records, the header says 4"), (-1, "bytes")])
+@pytest.mark.parametrize(
+    ("change", "reason"), [(1, "invalid record|records, but the header declares 4"), (-1, "bytes")]
+)
 def test_a_wrong_count(codec: Codec, change: int, reason: str) -> None:
     raw = encode_batch(_records(3, 10), codec=codec)
     header = parse_header(raw)
@@ -84,13 +86,13 @@ def test_header_names_that_are_not_utf8_come_back() -> None:
 @pytest.mark.parametrize(
     ("body", "reason"),
     [
-        (b"\x00\x00\x00\x01\x01\x03", "-2 headers"),
+        (b"\x00\x00\x00\x01\x01\x03", "header count -2"),
         (b"\x00\x00\x00\x01\x01\x02\x01\x01", "a header without a name"),
-        (b"\x00\x00\x00\x05\x01\x00", "a field of -3 bytes"),
-        (b"\x00\x00\x00\x20\x01\x00", "a field of 16 bytes"),
-        (b"\x00\x00\x00\x01\x01\x00\x00", "its fields end 1 bytes before it does"),
+        (b"\x00\x00\x00\x05\x01\x00", "field length -3"),
+        (b"\x00\x00\x00\x20\x01\x00", "field length 16"),
+        (b"\x00\x00\x00\x01\x01\x00\x00", "its fields by 1 bytes"),
         (b"\x00\x00" + b"\xff" * 6 + b"\x01\x01\x01\x00", "a varint of more than 5 bytes"),
-        (b"", "broken record"),
+        (b"", "invalid record"),
     ],
 )
 def test_records_that_cannot_be(body: bytes, reason: str) -> None:

@@ -221,7 +221,7 @@ def lose_the_index_of_an_abort(writer: Writer, *, listed: bool) -> None:
 def test_an_abort_that_no_index_names_stops_the_cleaning(writer: Writer) -> None:
     """Else what it aborts would take the place of what was committed before."""
     lose_the_index_of_an_abort(writer, listed=False)
-    with pytest.raises(CorruptFile, match="has no entry in the .txnindex"):
+    with pytest.raises(CorruptFile, match="abort marker has no entry"):
         writer.clean()
     assert writer.left()[:2] == [(0, "a", "1"), (1, "a", "2")]
 

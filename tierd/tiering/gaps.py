@@ -115,8 +115,7 @@ class Gaps:
         repairable = next((lost for lost in found if self._comes_back(row.part, lost)), None)
         if repairable is not None:
             raise Usage(
-                f"{name}: offsets {repairable.start} to {repairable.stop - 1} are still on local disk and will be uploaded "
-                "again"
+                f"{name}: offsets {repairable.start} to {repairable.stop - 1} will be uploaded again from local disk"
             )
         now_ms = self._state.clock.now_ms()
         gaps = tuple(Gap(start=lost.start, stop=lost.stop, reason=why, who=who, accepted_ms=now_ms) for lost in found)

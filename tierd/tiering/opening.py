@@ -306,7 +306,7 @@ class Survey:
                 item[1],
                 heads.get(item[0]),
                 _run_starts(claims, item[0]),
-                corrupt_head=item[0] in self._corrupt_heads,
+                rotten=item[0] in self._corrupt_heads,
             ),
             by_part.items(),
             lambda done: self.on_part(done, len(by_part)),

@@ -51,12 +51,12 @@ class PartIntake:
         runs: Sequence[RunStart] = (),
         *,
         faults: Mapping[Uuid, str] | None = None,
-        corrupt_head: bool = False,
+        rotten: bool = False,
     ) -> Sorted:
         """Add the partition's new segments to the catalog and resolve overlaps.
 
         *runs* comes from the claims. *faults* are the known faults; if it is None, *listed* must be the complete
-        listing, from which they are derived. *corrupt_head* means that the head is corrupt.
+        listing, from which they are derived. *rotten* means that the head is corrupt.
         """
         rows = {row.remote.segment_id: row for row in self.catalog.segments(part)}
         known = {key for key, row in rows.items() if row.state is not CopyState.COPY_STARTED}
@@ -76,7 +76,7 @@ class PartIntake:
         needed = [row for row in resolution.counting if head is None or row.remote.next_base > head.log_start]
         faulty = [Faulty(row, faults[row.remote.segment_id]) for row in needed if row.remote.segment_id in faults]
         # A corrupt head may have listed the apparent losers, so delete only those that this catalog already had.
-        superseded = [row for row in resolution.lost if not corrupt_head or row.remote.segment_id in rows]
+        superseded = [row for row in resolution.lost if not rotten or row.remote.segment_id in rows]
         return Sorted(resolution.counting, tuple(superseded), tuple(faulty))
 
     def _new_rows(

@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 
 from tierd.remote.open import Bucket, open_store
 from tierd.remote.store import DeleteOutcome, ObjectInfo, ObjectStore
-from tierd.tiering import equipment, process
+from tierd.tiering import equipment, modes, process
 
 Result = TypeVar("Result")
 
@@ -70,7 +70,7 @@ def main() -> None:
             return Bucket(store, bucket.keys, bucket.url)
 
         vars(equipment)["open_store"] = mortal
-    process.main(told.fd)
+    process.main(told.fd, modes.assemble_own_mode)
 
 
 if __name__ == "__main__":

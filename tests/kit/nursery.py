@@ -36,7 +36,7 @@ _KNOWN = (
     "tierd.cli.serve",
     "tierd.daemon.run",
     "tierd.remote.s3",
-    "tierd.tiering.archive.process",
+    "tierd.tiering.modes",
 )
 _ASKED = (2, 3, 8, 9, 10, 11, 12, 13, 14, 18, 19, 20, 22)
 """APIs that clients ask for at every start; the classes of their messages are made on first use."""

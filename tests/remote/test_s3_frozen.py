@@ -13,7 +13,7 @@ from kit.cli import tierd
 from tierd.base.clock import SystemClock
 from tierd.base.errors import Archived, RemoteUnavailable, Usage
 from tierd.config.model import Remote
-from tierd.ipc.calls import failed, raised
+from tierd.ipc.calls import ErrorReply
 from tierd.remote import crc
 from tierd.remote.errors import ObjectArchived
 from tierd.remote.keys import Keys
@@ -69,7 +69,7 @@ def test_a_reader_is_told_and_the_bucket_is_not_taken_for_silent(store: S3Store)
     assert watched.calls.silent_ms == 0
     assert watched.head(ONE + ".log").size == 10
     assert watched.get(ONE + ".indexes") == b"0123456789"
-    assert isinstance(raised(failed(1, caught.value)), Archived), "the broker is told, too"
+    assert isinstance(ErrorReply.from_error(caught.value).to_error(), Archived), "the broker is told, too"
 
 
 def test_what_is_frozen_is_asked_for_once_and_can_then_be_read(store: S3Store) -> None:

@@ -5,12 +5,12 @@ from collections.abc import Awaitable, Callable
 
 from tierd.base.errors import RemoteUnavailable
 from tierd.tiering.heartbeat import Heartbeat, Patience
-from tierd.tiering.messages import Alive
+from tierd.tiering.messages import Health
 
 QUICK = Patience(every_ms=1, look_ms=10, silent_ms=30, end_ms=60, bucket_silent_ms=1_000, bucket_end_ms=9_000)
 
 
-def until_ended(ask: Callable[[], Awaitable[Alive]]) -> list[str | None]:
+def until_ended(ask: Callable[[], Awaitable[Health]]) -> list[str | None]:
     """Let one heart beat until it ends somebody; what it says at that moment."""
 
     async def run() -> list[str | None]:
@@ -32,7 +32,7 @@ def until_ended(ask: Callable[[], Awaitable[Alive]]) -> list[str | None]:
 
 
 def test_silence_is_said_before_the_tierer_is_ended() -> None:
-    async def never() -> Alive:
+    async def never() -> Health:
         await asyncio.Event().wait()
         raise AssertionError
 
@@ -45,23 +45,23 @@ def test_who_is_gone_is_nobody_to_end() -> None:
     answers = [RemoteUnavailable("the tierer is not running")] * 3
     calls: list[int] = []
 
-    async def ask() -> Alive:
+    async def ask() -> Health:
         calls.append(1)
         if answers:
             raise answers.pop()
-        return Alive(1, 0, QUICK.bucket_end_ms)
+        return Health(0, QUICK.bucket_end_ms)
 
     until_ended(ask)
     assert len(calls) == 4
 
 
 def test_a_bucket_that_does_not_answer_is_said_and_a_call_that_never_ends_is_ended() -> None:
-    replies = [Alive(1, 0, 0), Alive(2, 999, 999, paused=True), Alive(3, 5_000, 5_000), Alive(4, 0, 9_000)]
-    replies.insert(3, Alive(3, 5_000, 0, refusal="AccessDenied: no"))
+    replies = [Health(0, 0), Health(999, 999, paused=True), Health(5_000, 5_000), Health(0, 9_000)]
+    replies.insert(3, Health(5_000, 0, refusal="AccessDenied: no"))
     seen: list[str | None] = []
     paused: list[bool] = []
 
-    async def ask() -> Alive:
+    async def ask() -> Health:
         return replies.pop(0)
 
     async def run() -> None:

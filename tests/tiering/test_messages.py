@@ -4,6 +4,7 @@ import asyncio
 import os
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 from hypothesis import given
@@ -16,9 +17,9 @@ from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.config.encryption import Encryption
 from tierd.config.model import S3, Remote
 from tierd.config.topic import TopicSettings
-from tierd.ipc.calls import CallFailed, failed, raised
+from tierd.ipc.calls import CallFailed, ErrorReply, Notification, Request, RpcPeer, pack, response_types, unpack
 from tierd.ipc.channel import MAX_FDS, Channel, ChannelClosed, pair
-from tierd.ipc.codec import BadMessage
+from tierd.ipc.codec import BadMessage, decode, encode
 from tierd.remote.failures import Failure, Operation
 from tierd.remote.keys import Series
 from tierd.remote.manifest import EpochStart
@@ -36,16 +37,14 @@ from tierd.remote.view import (
 from tierd.storage.retention import Rule, Staying
 from tierd.storage.view import AbortedTxn, FollowedPartition, Seed, SegmentView, TimestampOffset
 from tierd.tiering import messages as m
-from tierd.tiering import verb_messages as v
 from tierd.tiering.gaps import GapRow
-from tierd.tiering.options import Identity, OpenRequest, TiererOptions, TopicState
+from tierd.tiering.options import Identity, OpenReport, OpenRequest, TiererOptions, TopicState
 from tierd.tiering.outlook import Outlook, OutlookRow
 from tierd.tiering.pausing import Pause, Paused
 from tierd.tiering.refusals import RefusedDelete
 from tierd.tiering.sweep import SweepResult, SweptRow
 from tierd.tiering.usage import StoredRow, UsageRow
 from tierd.tiering.verbs import KeyUse, Outcome, VerbProgress, VerbResult, VerbRow
-from tierd.tiering.watching import messages as w
 from tierd.tiering.watching.values import Ends
 from tierd.tiering.why import Why
 
@@ -70,24 +69,6 @@ PARTS = (ArchivedPartition(remote=REMOTE, log_start=1, readable_to=2, log_end=3,
 ARCHIVED = ArchivedTopic(name="t", topic_id=PART.topic_id, created_ms=5, config={"a": "b"}, partitions=PARTS)
 
 
-BUCKET: list[m.Message] = [
-    v.CheckTopicName(3, "orders"),
-    v.TopicNameChecked(3, None),
-    v.LookInto(3, PART, 4, 5),
-    v.Looking(3, 1),
-    v.GetGaps(3),
-    v.AcceptGap(3, "t", 4, 5, None, "ada@host", "why", False),
-    v.GapsFound(3, (GapRow(topic="t", partition=4, start=5, stop=6, accepted=True, why="w", who="ada@host"),)),
-    v.KeepFile(3, Series.ACCESS, b"\0\xff"),
-    v.GetFile(3, Series.GROUPS),
-    v.FileKept(3, None),
-    v.SetPause(3, Pause(since_ms=4, why="x"), True),
-    v.PauseSet(3, Paused(before=None, after=Pause(since_ms=4, why=""), segments=5, bytes=6, under_way=7)),
-    v.SweepBucket(3, True),
-    v.Swept(3, SweepResult(outcome=Outcome.DONE, rows=(SweptRow("orphan", ("a", "b"), 4, "why", True),))),
-]
-
-
 STAYING = Staying(
     SegmentView(base=1, next_base=2, size_bytes=3, largest_timestamp_ms=4, append_ms=5), 6, Rule.SIZE, True
 )
@@ -96,23 +77,6 @@ OUTLOOK = Outlook(
     part=PART, topic="t", log_start=1, log_start_then=2, log_bytes=3, rows=(GOES,), more=4, staying=STAYING
 )
 REFUSED = RefusedDelete(where="t-0", objects="1 segment", bytes=1, why="locked", until_ms=None, again_ms=2)
-QUESTIONS: list[m.Message] = [
-    v.GetOutlook(3, 4, "t"),
-    v.OutlookFound(3, "why", (OUTLOOK,)),
-    v.GetUsage(3, "2026-12", False),
-    v.UsageFound(3, (UsageRow("2026-12", "t", "PutObject", 1, 2, 3),)),
-    v.GetStored(3),
-    v.StoredFound(3, (StoredRow("t", 1, 2),)),
-    v.GetFleet(3),
-    v.FleetFound(3, (NODE,), {"orders-0": 1}),
-    v.GetConditions(3),
-    v.ConditionsFound(3, ("note",), (REFUSED,)),
-    v.GetFailures(3),
-    v.FailuresFound(3, (Failure(operation=Operation.HEAD, error="denied", topic="orders", partition=0, attempts=2),)),
-    v.GetWhy(3, PART),
-    v.WhyFound(3, Why(reason="pinned", detail="x", start=1, stop=2, bytes=3), Why(reason="r", detail="d"), None),
-]
-
 FOLLOWED = FollowedPartition(
     name=TopicPartition("t", 7),
     id=PART,
@@ -124,15 +88,16 @@ FOLLOWED = FollowedPartition(
     last_stable=3,
     leader_epoch=5,
 )
-WATCH: list[m.Message] = [
-    w.NextFollowed(3),
-    w.FollowedNews(3, (FOLLOWED,), (PART,), complete=False),
-    w.Tailing((PART,)),
-    w.EndsMoved((w.PartitionEnds(PART, Ends(high_watermark=4, last_stable=3, leader_epoch=5)),)),
-]
+GAP = GapRow(topic="t", partition=4, start=5, stop=6, accepted=True, why="w", who="ada@host")
+RESULT = VerbResult(outcome=Outcome.PINNED, left=(VerbRow(PART, "t", 4, WAITING),))
+PROGRESS = VerbProgress(1, 2, 3, 4)
+FAILURE = Failure(operation=Operation.HEAD, error="denied", topic="orders", partition=0, attempts=2)
+WHY = Why(reason="pinned", detail="x", start=1, stop=2, bytes=3)
+PAUSED = Paused(before=None, after=Pause(since_ms=4, why=""), segments=5, bytes=6, under_way=7)
 
 
-def samples() -> list[m.Message]:
+def samples() -> list[tuple[Any, ...]]:
+    """Return each message, followed by its reply and progress value if it has them."""
     view = view_of(golden("kafka") / "clean" / "txn-0", TopicSettings(retention_ms=5))
     identity = Identity(holder=Holder(directory_id="d", machine_id="m", inode=1), host="h", incarnation=Uuid(b"i" * 16))
     s3 = S3(endpoint="http://x", secret_access_key="s", ca_bundle=Path("/ca"))
@@ -145,56 +110,75 @@ def samples() -> list[m.Message]:
         recover=True,
         claimed=CLAIM,
     )
+    report = OpenReport(
+        claim=CLAIM, remotes={PART: REMOTE}, topics=(TOPIC,), waiting=(PART,), archive_id=PART.topic_id, claimed_ms=5
+    )
+    swept = SweepResult(outcome=Outcome.DONE, rows=(SweptRow("orphan", ("a", "b"), 4, "why", True),))
     return [
-        m.Configure(1, TiererOptions(remote=remote, state_dir=Path("/s"))),
-        m.Reconfigure(2, TiererOptions(remote=remote, state_dir=Path("/s"), disk_drop_bytes=3)),
-        m.Open(2, request),
-        m.Read(3, PART, 4, 5, 6, True),
-        m.ByTime(3, PART, 4, 5, 6),
-        m.LargestTimestamp(3, PART, 4, 5),
-        m.GetSeed(3, PART),
-        m.PublishHead(3, PART),
-        m.Hold(3, PART),
-        m.AskWhole(3, PART, 5, 7),
-        m.Whole(3, True),
-        m.GetStatus(3),
-        m.Run(3, "copy", True, None, False),
-        m.Ping(3),
-        m.Alive(3, 4, 5),
-        m.Stop(3),
-        m.PartitionChanged(view),
-        m.TopicChanged(TOPIC),
-        m.Release(3),
-        m.Cancel(3),
-        m.EvictLocal(3, PART, 4),
-        m.MoveLogStart(3, PART, 4),
-        m.RemoteChanged(REMOTE),
-        m.ClaimChanged(CLAIM),
-        m.TopicIsNewer(PART.topic_id, {"a": "b"}),
-        m.TombstoneWritten(PART.topic_id),
-        m.Progress(3, VerbProgress(1, 2, 3, 4)),
-        m.Done(3),
-        m.Failed(3, "CorruptFile", "why", "where", 9),
-        m.Opened(3, CLAIM, (REMOTE,), (TOPIC,), (PART,), (PART,), PART.topic_id, 5),
-        m.ReadDone(3, (m.SpanOf(0, 1, 2),), (AbortedTxn(1, 2),), None),
-        m.TimeFound(3, TimestampOffset(1, 2, None)),
-        m.TimeFound(3, None),
-        m.SeedFound(3, Seed(b"\0\xff", b"0\n0\n")),
-        m.StatusFound(3, (RemoteStatus(remote=REMOTE, oldest_uncopied_ms=None, waiting=WAITING),)),
-        m.MovedTo(3, 4),
-        m.Ran(3, VerbResult(outcome=Outcome.PINNED, left=(VerbRow(PART, "t", 4, WAITING),), keys=(KEY,))),
-        m.OpenArchive(3),
-        m.NextArchive(3),
-        m.ArchiveOpened(3, (ARCHIVED,)),
-        m.ArchiveNews(3, (ARCHIVED,), (PART.topic_id,), "why"),
+        (m.Configure(TiererOptions(remote=remote, state_dir=Path("/s"))), None),
+        (m.Reconfigure(TiererOptions(remote=remote, state_dir=Path("/s"), disk_drop_bytes=3)), None),
+        (m.Ping(), m.Health(4, 5)),
+        (m.Stop(), None),
+        (m.GetUsage("2026-12"), (UsageRow("2026-12", "t", "PutObject", 1, 2, 3),)),
+        (m.Read(PART, 4, 5, 6, True), m.ReadResult(3, (m.ReadSpan(0, 1, 2),), (AbortedTxn(1, 2),), None)),
+        (m.ReleaseRead(3),),
+        (m.FindTimestamp(PART, 4, 5, 6), TimestampOffset(1, 2, None)),
+        (m.FindLargestTimestamp(PART, 4, 5), None),
+        (m.GetStatus(), (RemoteStatus(remote=REMOTE, oldest_uncopied_ms=None, waiting=WAITING),)),
+        (m.GetConditions(), m.Conditions(("note",), (REFUSED,))),
+        (m.GetFailures(), (FAILURE,)),
+        (m.CheckTopicName("orders"), None),
+        (m.Copy(), RESULT, PROGRESS),
+        (m.PlanCopy(), RESULT),
+        (m.ListKeys(), (KEY,)),
+        (m.RotateKeys(), RESULT, PROGRESS),
+        (m.SweepBucket(True), swept),
+        (m.RecheckRange(PART, 4, 5), 1),
+        (m.GetGaps(), (GAP,)),
+        (m.AcceptGap("t", 4, 5, None, "ada@host", "why", False), (GAP,)),
+        (m.SetPause(Pause(since_ms=4, why="x"), True), PAUSED),
+        (m.PreviewRetention(4, "t"), m.RetentionPreview("why", (OUTLOOK,))),
+        (m.ExplainPartition(PART), m.Explanations(WHY, Why(reason="r", detail="d"), None)),
+        (m.GetStored(), (StoredRow("t", 1, 2),)),
+        (m.Open(request), report),
+        (m.PartitionChanged(view),),
+        (m.TopicChanged(TOPIC),),
+        (m.Evict(), RESULT, PROGRESS),
+        (m.GetProducerState(PART), Seed(b"\0\xff", b"0\n0\n")),
+        (m.PublishHead(PART), None),
+        (m.HoldUploads(PART), None),
+        (m.VerifyRange(PART, 5, 7), True),
+        (m.WriteBackup(Series.ACCESS, b"\0\xff"), None),
+        (m.ReadBackup(Series.GROUPS), b"\0\xff"),
+        (m.EvictLocal(PART, 4), 4),
+        (m.MoveLogStart(PART, 4), 4),
+        (m.RemoteChanged(REMOTE),),
+        (m.ClaimChanged(CLAIM),),
+        (m.TopicIsNewer(PART.topic_id, {"a": "b"}),),
+        (m.TombstoneWritten(PART.topic_id),),
+        (m.OpenArchive(), (ARCHIVED,)),
+        (m.PollTopics(), m.TopicChanges((ARCHIVED,), (PART.topic_id,), "why")),
+        (m.GetFleet(), m.Fleet((NODE,), {"orders-0": 1})),
+        (m.OpenWatch(), None),
+        (m.PollReplicas(), m.ReplicaChanges((FOLLOWED,), (PART,), complete=False)),
+        (m.SetTailedPartitions((PART,)),),
+        (m.EndOffsetsChanged({PART: Ends(high_watermark=4, last_stable=3, leader_epoch=5)}),),
     ]
 
 
-def test_every_kind_comes_back_as_it_was() -> None:
-    made = samples() + BUCKET + QUESTIONS + WATCH
-    assert {type(one) for one in made} == set(m.Message.__args__)
-    for message in made:
-        assert m.unpack(m.pack(message)) == message
+def test_every_message_and_reply_survives_a_round_trip() -> None:
+    defined = [value for value in vars(m).values() if isinstance(value, type) and value.__module__ == m.__name__]
+    assert {type(row[0]) for row in samples()} == {cls for cls in defined if issubclass(cls, (Request, Notification))}
+    for row in samples():
+        types = (type(row[0]), *(response_types(row[0]) if isinstance(row[0], Request) else ()))
+        for hint, value in zip(types, row, strict=True):
+            assert decode(hint, unpack(pack("reply", 1, encode(hint, value)))[2]) == value
+
+
+def receive(raw: bytes) -> None:
+    peer = RpcPeer("the peer", lambda body, fds: None, RemoteUnavailable)
+    peer.register(*(cls.handled_by(lambda _: None) for cls in (m.ReleaseRead, m.TombstoneWritten, m.ClaimChanged)))
+    peer.receive(raw, [])
 
 
 @pytest.mark.parametrize(
@@ -203,24 +187,25 @@ def test_every_kind_comes_back_as_it_was() -> None:
         b"",
         b"[]",
         b"{}",
-        b'{"k":"Nothing","b":{}}',
-        b'{"k":"Done","b":{}}',
-        b'{"k":"Done","b":{"call":"1"}}',
-        b'{"k":"Done","b":{"call":1,"more":2}}',
-        b'{"k":"Done","b":7}',
-        b'{"k":"TombstoneWritten","b":{"topic_id":"short"}}',
-        b'{"k":"ClaimChanged","b":{"claim":{"state":"maybe","epoch":1,"detail":""}}}',
+        b'["Nothing",0,{}]',
+        b'["ReleaseRead","0",{"read_id":1}]',
+        b'["ReleaseRead",0,{}]',
+        b'["ReleaseRead",0,{"read_id":"1"}]',
+        b'["ReleaseRead",0,{"read_id":1,"more":2}]',
+        b'["ReleaseRead",0,7]',
+        b'["TombstoneWritten",0,{"topic_id":"short"}]',
+        b'["ClaimChanged",0,{"claim":{"state":"maybe","epoch":1,"detail":""}}]',
     ],
 )
-def test_what_is_not_a_message_is_refused(raw: bytes) -> None:
+def test_malformed_messages_are_rejected(raw: bytes) -> None:
     with pytest.raises(BadMessage):
-        m.unpack(raw)
+        receive(raw)
 
 
 @given(st.binary(max_size=200))
-def test_garbage_is_refused(raw: bytes) -> None:
+def test_random_bytes_are_rejected(raw: bytes) -> None:
     with pytest.raises(BadMessage):
-        m.unpack(raw)
+        receive(raw)
 
 
 def test_errors_cross_as_the_class_that_the_caller_handles() -> None:
@@ -228,13 +213,13 @@ def test_errors_cross_as_the_class_that_the_caller_handles() -> None:
         """A subclass that this side does not know."""
 
     for error in (RemoteUnavailable("a"), StartRefused("b"), DiskFull("c"), Usage("d")):
-        back = raised(failed(1, error))
+        back = ErrorReply.from_error(error).to_error()
         assert (type(back), str(back)) == (type(error), str(error))
-    assert type(raised(failed(1, Throttled("slow")))) is RemoteUnavailable
-    corrupt = raised(failed(1, CorruptFile("f", 5, "bad")))
+    assert type(ErrorReply.from_error(Throttled("slow")).to_error()) is RemoteUnavailable
+    corrupt = ErrorReply.from_error(CorruptFile("f", 5, "bad")).to_error()
     assert isinstance(corrupt, CorruptFile)
     assert (corrupt.where, corrupt.position, corrupt.reason) == ("f", 5, "bad")
-    assert isinstance(raised(failed(1, PermissionError("no"))), CallFailed)
+    assert isinstance(ErrorReply.from_error(PermissionError("no")).to_error(), CallFailed)
 
 
 class End:

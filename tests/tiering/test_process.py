@@ -22,9 +22,11 @@ from tierd.config.topic import TopicSettings
 from tierd.remote.owner import Holder
 from tierd.remote.view import ClaimState, RemotePartition
 from tierd.storage.view import LogSlice, PartitionView
+from tierd.tiering import messages as m
 from tierd.tiering.heartbeat import Patience
 from tierd.tiering.link import TierLink
-from tierd.tiering.options import Identity, TiererOptions
+from tierd.tiering.options import Identity, OpenRequest, TiererOptions
+from tierd.tiering.own_session import OwnSession
 from tierd.tiering.verbs import Outcome, VerbProgress
 
 pytestmark = pytest.mark.slow
@@ -35,6 +37,10 @@ SETTINGS = TopicSettings(index_interval_bytes=512, local_retention_ms=None)
 def identity(directory_id: str = "d" * 22) -> Identity:
     holder = Holder(directory_id=directory_id, machine_id="m", inode=1)
     return Identity(holder=holder, host="here", incarnation=Uuid(os.urandom(16)))
+
+
+def open_request(who: Identity, *views: PartitionView, recover: bool = False) -> OpenRequest:
+    return OpenRequest(views=views, topics=(), local_epoch=4, identity=who, recover=recover, claimed=None)
 
 
 class Daemon:
@@ -51,16 +57,17 @@ class Daemon:
             silence_ms=2_000,
             lock_wait_ms=1_000,
         )
-        self.link = TierLink(options, self.local, SystemClock(), patience=patience)
+        self.link = TierLink(options, SystemClock(), patience=patience)
         self.local.changed = self.link.partition_changed
 
     async def open(self, who: Identity, *, recover: bool = False):
-        return await self.link.open(self.local.views.values(), topics=[], local_epoch=4, identity=who, recover=recover)
+        request = open_request(who, *self.local.views.values(), recover=recover)
+        return await self.link.start(OwnSession(self.link, self.local, request))
 
 
 async def restarted(link: TierLink) -> None:
     """The tierer that runs now ends, and another one is open."""
-    await link._child.gone.wait()
+    await link._child.exited.wait()
     await link.running.wait()
 
 
@@ -100,7 +107,7 @@ def test_copies_evicts_and_reads_back(tmp_path: Path) -> None:
         assert all(report.remotes[view.id].copied_to is None for view in views)
 
         seen: list[VerbProgress] = []
-        result = await daemon.link.verbs.copy(report=seen.append)
+        result = await daemon.link.run_command(m.Copy(), seen.append)
         assert (result.outcome, result.left) == (Outcome.DONE, ())
         assert seen
         for view in views:
@@ -109,7 +116,7 @@ def test_copies_evicts_and_reads_back(tmp_path: Path) -> None:
             assert (remote.start, remote.copied_to) == (view.log_start, view.closed[-1].next_base)
             assert remote.size_bytes == len(logs[view.id])
 
-        evicted = await daemon.link.verbs.evict()
+        evicted = await daemon.link.call(m.Evict())
         assert evicted.outcome is Outcome.DONE
         assert evicted.segments == sum(len(view.closed) for view in views)
         assert all(not daemon.local.views[view.id].closed for view in views)
@@ -136,7 +143,7 @@ def test_a_killed_tierer_is_started_again_and_goes_on(tmp_path: Path) -> None:
         await restarted(daemon.link)
         assert daemon.link.restarts == 1
         assert daemon.link.claim == report.claim
-        result = await daemon.link.verbs.copy()
+        result = await daemon.link.call(m.Copy())
         assert result.outcome is Outcome.DONE
         remote = daemon.link.remote_partition(view.id)
         assert remote is not None
@@ -156,14 +163,14 @@ def test_a_tierer_that_hangs_is_ended_and_another_goes_on(tmp_path: Path) -> Non
         assert hanging is not None
         assert daemon.link.trouble is None
         os.kill(hanging, signal.SIGSTOP)
-        copying = asyncio.ensure_future(daemon.link.verbs.copy())
+        copying = asyncio.ensure_future(daemon.link.call(m.Copy()))
         with pytest.raises(RemoteUnavailable):
             await copying
         await restarted(daemon.link)
         assert daemon.link.restarts == 1
         assert daemon.link.pid != hanging
         assert (daemon.link.claim, daemon.link.trouble) == (report.claim, None)
-        assert (await daemon.link.verbs.copy()).outcome is Outcome.DONE
+        assert (await daemon.link.call(m.Copy())).outcome is Outcome.DONE
         remote = daemon.link.remote_partition(view.id)
         assert remote is not None
         assert remote.copied_to == view.closed[-1].next_base
@@ -177,7 +184,7 @@ def test_a_second_start_knows_what_the_first_copied(tmp_path: Path) -> None:
         first = Daemon(tmp_path)
         view = first.local.adopt(golden("kafka") / "clean" / "codec-none-0", tmp_path / "data", SETTINGS)
         await first.open(identity())
-        await first.link.verbs.copy()
+        await first.link.call(m.Copy())
         await first.link.close()
         for state in ("state", "another"):  # with its catalog, and with the bucket alone
             again = Daemon(tmp_path, state)
@@ -196,7 +203,7 @@ def test_a_foreign_holder_is_refused_unless_it_recovers(tmp_path: Path) -> None:
         first = Daemon(tmp_path)
         view = first.local.adopt(golden("kafka") / "clean" / "codec-none-0", tmp_path / "data", SETTINGS)
         await first.open(identity())
-        await first.link.verbs.copy()
+        await first.link.call(m.Copy())
 
         other = Daemon(tmp_path, "other")
         other.local.views[view.id] = view
@@ -211,7 +218,7 @@ def test_a_foreign_holder_is_refused_unless_it_recovers(tmp_path: Path) -> None:
         assert report.claim.epoch == 6
         assert report.remotes[view.id].copied_to == view.closed[-1].next_base
 
-        result = await first.link.verbs.evict()
+        result = await first.link.call(m.Evict())
         assert result.outcome is Outcome.LOST
         assert first.local.claims[-1].state is ClaimState.LOST
         assert first.local.views[view.id].closed == view.closed
@@ -232,7 +239,7 @@ def test_a_silent_bucket_gives_a_pending_claim_that_is_held_later(tmp_path: Path
         report = await daemon.open(identity())
         assert (report.claim.state, report.claim.epoch) == (ClaimState.PENDING, 1_005)
         assert report.waiting == (view.id,)
-        assert (await daemon.link.verbs.copy()).outcome is Outcome.UNAVAILABLE
+        assert (await daemon.link.call(m.Copy())).outcome is Outcome.UNAVAILABLE
         rows = await daemon.link.status()
         assert [row.waiting.reason for row in rows.values() if row.waiting] == ["claim"] * len(rows)
         await asyncio.to_thread(server.start)
@@ -240,7 +247,7 @@ def test_a_silent_bucket_gives_a_pending_claim_that_is_held_later(tmp_path: Path
         await daemon.local.until(lambda: daemon.link.claim.state is ClaimState.HELD)
         assert daemon.link.claim.epoch == 1_005
         assert daemon.local.claims[-1].state is ClaimState.HELD
-        assert (await daemon.link.verbs.copy()).outcome is Outcome.DONE
+        assert (await daemon.link.call(m.Copy())).outcome is Outcome.DONE
         assert daemon.local.remotes[view.id].copied_to == view.closed[-1].next_base
         await daemon.link.close()
         server.stop()
@@ -263,8 +270,11 @@ def make_bucket(s3: S3) -> None:
 _IN_ONE_BREATH = """
 import pathlib, socket, sys
 from tierd.base.ids import PartitionId, Uuid
+from tierd.ipc.calls import pack, unpack
+from tierd.ipc.codec import encode
 from tierd.remote.view import Claim, ClaimState, RemotePartition
 from tierd.tiering import messages as m
+from tierd.tiering.options import OpenReport
 
 sock = socket.socket(fileno=int(sys.argv[sys.argv.index("--fd") + 1]))
 sock.setblocking(True)
@@ -272,16 +282,25 @@ part = PartitionId(Uuid(bytes(16)), 0)
 before, behind = (
     RemotePartition(id=part, start=0, copied_to=end, log_start=0, size_bytes=1, leader_epoch=1) for end in (5, 10)
 )
+
+def notification(message):
+    return pack(type(message).__name__, 0, encode(type(message), message))
+
 while packet := sock.recv(65536):
-    asked = m.unpack(packet[1:])
-    answers = [m.Done(asked.call)]
-    if isinstance(asked, m.Open):
+    kind, call_id, _ = unpack(packet[1:])
+    messages = [pack("reply", call_id, None)]
+    if kind == "Open":
         pending, held = (Claim(state=state, epoch=5) for state in (ClaimState.PENDING, ClaimState.HELD))
-        opened = m.Opened(asked.call, pending, (before,), (), (), (), None)
-        answers = [m.RemoteChanged(before), opened, m.RemoteChanged(behind), m.ClaimChanged(held)]
-    for answer in answers:
-        sock.send(bytes(1) + m.pack(answer))
-    if isinstance(asked, m.Open):
+        report = OpenReport(claim=pending, remotes={part: before}, topics=())
+        messages = [
+            notification(m.RemoteChanged(before)),
+            pack("reply", call_id, encode(OpenReport, report)),
+            notification(m.RemoteChanged(behind)),
+            notification(m.ClaimChanged(held)),
+        ]
+    for message in messages:
+        sock.send(bytes(1) + message)
+    if kind == "Open":
         pathlib.Path(sys.argv[1]).touch()
 """
 
@@ -300,8 +319,8 @@ def test_what_comes_right_behind_the_answer_of_the_start_is_newer_than_that(tmp_
     async def run() -> None:
         options = TiererOptions(remote=Remote(url=f"file:{tmp_path}/bucket"), state_dir=tmp_path)
         command = (sys.executable, "-c", _IN_ONE_BREATH, str(said))
-        link = TierLink(options, Busy(), SystemClock(), command=command)
-        report = await link.open([], topics=[], local_epoch=4, identity=identity())
+        link = TierLink(options, SystemClock(), command=command)
+        report = await link.start(OwnSession(link, Busy(), open_request(identity())))
         assert report.claim.state is ClaimState.PENDING
         assert link.claim.state is ClaimState.HELD
         remote = link.remote_partition(PartitionId(Uuid(bytes(16)), 0))

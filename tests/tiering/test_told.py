@@ -1,6 +1,7 @@
 """What changes while no tierer is open is told to the next one, in the opening or right behind it."""
 
 from tierd.base.ids import Uuid
+from tierd.ipc.calls import Notification
 from tierd.tiering import messages as m
 from tierd.tiering.options import TopicState
 from tierd.tiering.told import Told
@@ -9,13 +10,13 @@ KEPT, GONE = Uuid(b"k" * 16), Uuid(b"g" * 16)
 
 
 class Tierer:
-    def __init__(self) -> None:
+    def __init__(self, *topics: TopicState) -> None:
         self.open = False
-        self.heard: list[m.Message] = []
-        self.told = Told(lambda: self.open, self.heard.append)
+        self.heard: list[Notification] = []
+        self.told = Told([], topics, lambda: self.open, self.heard.append)
 
     def topics_at_start(self) -> list[TopicState]:
-        return list(self.told.all_of_it()[1])
+        return list(self.told.snapshot()[1])
 
 
 def topic(topic_id: Uuid, **config: str) -> TopicState:
@@ -23,26 +24,24 @@ def topic(topic_id: Uuid, **config: str) -> TopicState:
 
 
 def test_what_changes_before_the_start_is_told_with_it() -> None:
-    tierer = Tierer()
-    tierer.told.begin([], [topic(KEPT)])
+    tierer = Tierer(topic(KEPT))
     tierer.told.topic_changed(topic(KEPT, a="1"))
     assert tierer.topics_at_start() == [topic(KEPT, a="1")]
     tierer.open = True
-    tierer.told.catch_up()
+    tierer.told.flush()
     assert tierer.heard == []
 
 
 def test_what_changes_during_the_start_is_told_once_behind_it() -> None:
-    tierer = Tierer()
-    tierer.told.begin([], [topic(KEPT)])
+    tierer = Tierer(topic(KEPT))
     tierer.topics_at_start()
     tierer.told.topic_changed(topic(KEPT, a="1"))
     tierer.told.topic_changed(topic(KEPT, a="2"))
     tierer.told.topic_changed(topic(GONE))
     tierer.told.forget_topic(GONE)
     tierer.open = True
-    tierer.told.catch_up()
-    tierer.told.catch_up()
+    tierer.told.flush()
+    tierer.told.flush()
     assert tierer.heard == [m.TopicChanged(topic(KEPT, a="2"))]
 
 

@@ -15,6 +15,8 @@ from kit.keyed import History
 from kit.logs import Place
 from tierd.base.clock import SystemClock
 from tierd.base.errors import CorruptFile, DiskFull, WorkerGone
+from tierd.ipc.calls import pack, unpack
+from tierd.ipc.codec import decode, encode
 from tierd.storage.batch import encode_batch
 from tierd.storage.compaction.job import CleanedGroup, CleanJob
 from tierd.storage.compression import Codec
@@ -157,10 +159,10 @@ def test_errors_come_across(written: tuple[LogDirectory, Log, History]) -> None:
 
 def test_messages_survive_the_way(written: tuple[LogDirectory, Log, History]) -> None:
     _, log, history = written
-    message = m.Clean(7, job_of(log, history))
+    message = m.Clean(job_of(log, history))
     assert message.job.aborted
     assert message.job.last_batches
-    assert m.unpack(m.pack(message)) == message
+    assert decode(m.Clean, unpack(pack("Clean", 7, encode(m.Clean, message)))[2]) == message
 
 
 @pytest.mark.parametrize("memfd", [True, False])

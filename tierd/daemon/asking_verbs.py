@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import Callable
 from dataclasses import asdict, replace
-from typing import Any
 
 from tierd.base.clock import utc
 from tierd.base.errors import RemoteUnavailable, TierdError, Usage
@@ -15,14 +14,15 @@ from tierd.broker.transactions.machine import Refused
 from tierd.broker.turns import in_turns
 from tierd.daemon.bucket_verbs import unless
 from tierd.daemon.failures import all_failures
+from tierd.ipc.calls import Reply
+from tierd.ipc.calls import Request as TiererRequest
 from tierd.remote.failures import Operation, printable
 from tierd.remote.view import Waiting
-from tierd.tiering import verb_messages as m
-from tierd.tiering.archive.link import ArchiveLink
+from tierd.tiering import messages as m
 from tierd.tiering.costs import cost_document
 from tierd.tiering.link import TierLink
 from tierd.tiering.outlook import Outlook, outlook_of_untiered
-from tierd.tiering.usage import StoredRow, month_of
+from tierd.tiering.usage import month_of
 from tierd.tiering.why import Why, document, why_local, why_uncopied
 from tierd.web.control import Handler, Progress, Request
 from tierd.web.control import Outcome as Answer
@@ -47,9 +47,9 @@ class AskingVerbs:
     def handlers(self) -> dict[str, Handler]:
         return {"retention": self._retention, "cost": self._cost, "why": self._why}
 
-    async def _ask(self, make: Callable[[int], m.VerbMessage]) -> Any:
+    async def _ask(self, request: TiererRequest[Reply]) -> Reply:
         link = self._tiered()
-        return await unless(link.call(make), lambda: link.heart.silence)
+        return await unless(link.call(request), lambda: link.heart.silence)
 
     async def _cost(self, request: Request, progress: Progress) -> Answer:
         """{month}: None is this one."""
@@ -57,17 +57,17 @@ class AskingVerbs:
             raise Usage("this tierd runs without a bucket: nothing costs anything")
         link, settings = self._link, self._broker.settings
         month = request.get("month") or month_of(self._broker.partitions.clock.now_ms())
-        used: m.UsageFound = await unless(link.call(lambda n: m.GetUsage(n, month, False)), lambda: link.heart.silence)
-        stored: tuple[StoredRow, ...] = () if settings.is_archive else (await self._ask(m.GetStored)).rows
+        used = await unless(link.call(m.GetUsage(month)), lambda: link.heart.silence)
+        stored = () if settings.is_archive else await self._ask(m.GetStored())
         storage_class = settings.remote.s3.storage_class.log  # nearly all bytes are these
-        return Answer(cost_document(settings.prices, used.rows, stored, month=month, storage_class=storage_class))
+        return Answer(cost_document(settings.prices, used, stored, month=month, storage_class=storage_class))
 
     async def _retention(self, request: Request, progress: Progress) -> Answer:
         """{within_ms, topic}: what goes up to *within_ms* from now."""
         within_ms, topic = int(request["within_ms"]), request.get("topic")
         trouble, (outlooks, unread) = None, await self._untiered(within_ms, topic)
         if self._link is not None:
-            found: m.OutlookFound = await self._ask(lambda n: m.GetOutlook(n, within_ms, topic))
+            found = await self._ask(m.PreviewRetention(within_ms, topic))
             trouble = found.trouble
             outlooks += found.outlooks
         if topic is not None and not outlooks and self._broker.partitions.topic(topic) is None:
@@ -140,8 +140,7 @@ class AskingVerbs:
         if waiting is not None and partition.remote is None:
             return self._alone(partition, waiting)
         try:
-            link = self._tiered()
-            found: m.WhyFound = await unless(link.call(lambda n: m.GetWhy(n, partition.id)), lambda: link.heart.silence)
+            found = await self._ask(m.ExplainPartition(partition.id))
         except RemoteUnavailable as error:
             return self._alone(partition, Waiting("unknown", str(error)))
         copy, local = found.copy, found.local
@@ -180,7 +179,7 @@ async def conditions(link: TierLink | None, *, archive: bool) -> dict[str, objec
         return None
     try:
         async with asyncio.timeout(_ANSWER_S):
-            found: m.ConditionsFound = await link.call(m.GetConditions)
+            found = await link.call(m.GetConditions())
     except (RemoteUnavailable, TimeoutError):
         return None
     return {"notes": list(found.notes), "delete_refused": [asdict(one) for one in found.refused]}
@@ -188,11 +187,11 @@ async def conditions(link: TierLink | None, *, archive: bool) -> dict[str, objec
 
 async def fleet(link: TierLink | None) -> list[dict[str, object]]:
     """What the tierds beside a Kafka cluster have said of themselves; empty where the logs are a tierd's own."""
-    if not isinstance(link, ArchiveLink) or not link.ready:
+    if link is None or not link.polls_bucket or not link.ready:
         return []
     try:
         async with asyncio.timeout(_ANSWER_S):
-            found: m.FleetFound = await link.call(m.GetFleet)
+            found = await link.call(m.GetFleet())
     except (RemoteUnavailable, TimeoutError):
         return []
     return [

@@ -6,16 +6,18 @@ No verb waits for a tierer that is silent.
 import asyncio
 from collections.abc import Callable, Coroutine
 from dataclasses import asdict
-from functools import partial
 from typing import Any, TypeVar
 
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.exits import Exit
 from tierd.base.ids import PartitionId, Uuid
-from tierd.tiering import verb_messages as m
+from tierd.ipc.calls import Reply
+from tierd.ipc.calls import Request as TiererRequest
+from tierd.tiering import messages as m
+from tierd.tiering.gaps import GapRow
 from tierd.tiering.link import TierLink
-from tierd.tiering.pausing import Pause, Paused
-from tierd.tiering.sweep import SweepResult, SweptRow
+from tierd.tiering.pausing import Pause
+from tierd.tiering.sweep import SweptRow
 from tierd.tiering.verbs import Outcome
 from tierd.web.control import Handler, Progress, Request
 from tierd.web.control import Outcome as Answer
@@ -69,13 +71,13 @@ class BucketVerbs:
             "resume": self._resume,
         }
 
-    async def _ask(self, make: Callable[[int], m.VerbMessage]) -> Any:
+    async def _ask(self, request: TiererRequest[Reply]) -> Reply:
         link = self._tiered()
-        return await unless(link.call(make), lambda: link.heart.silence)
+        return await unless(link.call(request), lambda: link.heart.silence)
 
     async def _sweep(self, request: Request, progress: Progress) -> Answer:
         dry, purge = bool(request.get("dry_run")), bool(request.get("purge"))
-        result: SweepResult = (await self._ask(lambda n: m.SweepBucket(n, dry, purge))).result
+        result = await self._ask(m.SweepBucket(dry, purge))
         return Answer(
             {
                 "outcome": str(result.outcome),
@@ -98,7 +100,7 @@ class BucketVerbs:
         ranges = [(int(start), int(stop)) for start, stop in request["ranges"]]
         segments = 0
         for start, stop in ranges:
-            segments += (await self._ask(partial(m.LookInto, part=part, start=start, stop=stop))).segments
+            segments += await self._ask(m.RecheckRange(part, start, stop))
         return Answer({"segments": segments})
 
     async def _pause(self, request: Request, progress: Progress) -> Answer:
@@ -111,7 +113,7 @@ class BucketVerbs:
 
     async def _set_pause(self, pause: Pause | None, request: Request) -> Answer:
         dry = bool(request.get("dry_run"))
-        found: Paused = (await self._ask(lambda n: m.SetPause(n, pause, dry))).paused
+        found = await self._ask(m.SetPause(pause, dry))
         now = found.before if dry else found.after
         return Answer(
             {
@@ -126,16 +128,16 @@ class BucketVerbs:
         )
 
     async def _gaps(self, request: Request, progress: Progress) -> Answer:
-        return _gap_rows(await self._ask(m.GetGaps))
+        return _gap_rows(await self._ask(m.GetGaps()))
 
     async def _accept_gap(self, request: Request, progress: Progress) -> Answer:
         names = ("topic", "partition", "start", "stop", "who", "why")
         facts = {name: request[name] for name in names}
-        return _gap_rows(await self._ask(partial(m.AcceptGap, **facts, dry=bool(request.get("dry_run")))))
+        return _gap_rows(await self._ask(m.AcceptGap(**facts, dry=bool(request.get("dry_run")))))
 
 
-def _gap_rows(found: m.GapsFound) -> Answer:
-    return Answer([asdict(row) for row in found.gaps])
+def _gap_rows(gaps: tuple[GapRow, ...]) -> Answer:
+    return Answer([asdict(row) for row in gaps])
 
 
 def _leftover(row: SweptRow) -> dict[str, object]:

@@ -9,7 +9,7 @@ from tierd.broker.problems import Kind, Problem
 from tierd.broker.status import TIERER_WAIT_S
 from tierd.broker.unarchived import unarchived_partitions
 from tierd.remote.failures import Failure, Operation
-from tierd.tiering import verb_messages as m
+from tierd.tiering import messages as m
 from tierd.tiering.link import TierLink
 
 
@@ -32,10 +32,9 @@ async def _tierer_failures(link: TierLink) -> tuple[Failure, ...]:
         return ()
     try:
         async with asyncio.timeout(TIERER_WAIT_S):
-            found: m.FailuresFound = await link.call(m.GetFailures)
+            return await link.call(m.GetFailures())
     except (TierdError, TimeoutError):
         return ()
-    return found.failures
 
 
 def _problems(failures: Iterable[Failure]) -> list[Problem]:

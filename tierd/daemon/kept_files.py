@@ -4,7 +4,7 @@ from tierd.remote.access import AccessFile, parse_access
 from tierd.remote.groups import GroupFile, parse_groups
 from tierd.remote.keys import Series
 from tierd.remote.view import Claim
-from tierd.tiering import verb_messages as m
+from tierd.tiering import messages as m
 from tierd.tiering.link import TierLink
 
 
@@ -37,8 +37,7 @@ class KeptFiles:
         return None if raw is None else parse_access(raw, "the newest access file")
 
     async def _keep(self, series: Series, raw: bytes) -> None:
-        await self._link.call(lambda number: m.KeepFile(number, series, raw))
+        await self._link.call(m.WriteBackup(series, raw))
 
     async def _newest(self, series: Series) -> bytes | None:
-        raw: bytes | None = (await self._link.call(lambda number: m.GetFile(number, series))).raw
-        return raw
+        return await self._link.call(m.ReadBackup(series))

@@ -14,7 +14,7 @@ from tierd.daemon.bucket_verbs import unless
 from tierd.daemon.failures import all_failures, export_failures
 from tierd.remote.failures import Failure, Operation
 from tierd.remote.view import ClaimState
-from tierd.tiering import verb_messages as m
+from tierd.tiering import messages as m
 from tierd.tiering.link import TierLink
 from tierd.tiering.usage import UsageRow
 from tierd.web.health import Health, HealthState
@@ -116,12 +116,10 @@ class Monitor:
         link = self._link
         try:
             async with asyncio.timeout(TIERER_WAIT_S):
-                found: m.UsageFound = await unless(
-                    link.call(lambda n: m.GetUsage(n, None, True)), lambda: link.heart.silence
-                )
+                rows = await unless(link.call(m.GetUsage(since_start=True)), lambda: link.heart.silence)
         except (TierdError, TimeoutError):
             return []
-        return [sample for row in found.rows for sample in _usage(row)]
+        return [sample for row in rows for sample in _usage(row)]
 
     def _process_samples(self) -> list[Sample]:
         broker, counters = self._broker, self._broker.counters

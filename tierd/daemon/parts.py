@@ -32,11 +32,11 @@ from tierd.storage.directory import LogDirectory
 from tierd.storage.disk import PosixDisk
 from tierd.storage.folders import make_folder
 from tierd.storage.progress import OnProgress, no_progress
-from tierd.tiering.archive.link import COMMAND as ARCHIVE_COMMAND
-from tierd.tiering.archive.link import ArchiveLink
-from tierd.tiering.link import COMMAND, TierLink
-from tierd.tiering.options import OpenReport, TiererOptions, TopicState
-from tierd.tiering.watching.link import WatchLink
+from tierd.tiering.archive.link import ArchiveSession
+from tierd.tiering.link import ARCHIVE_COMMAND, COMMAND, WATCH_COMMAND, TierLink
+from tierd.tiering.options import OpenReport, OpenRequest, TiererOptions, TopicState
+from tierd.tiering.own_session import OwnSession
+from tierd.tiering.watching.link import WatchSession
 from tierd.tiering.watching.options import watch_options
 from tierd.worker.link import CLEANING, WorkerLink
 
@@ -171,20 +171,22 @@ async def assemble(
         await abort_inherited(partitions, broker.parts.markers)
         return broker, None
     local = LocalLog(partitions, opened.clock)
-    local.tier = link = _link(opened, local)
+    local.tier = link = TierLink(tierer_options(settings), clock, command=opened.tierer)
     going_on(_looking(clock))
-    report = await link.open(
-        [partition.view() for partition in partitions],
-        topics=_topic_states(partitions),
+    request = OpenRequest(
+        views=tuple(partition.view() for partition in partitions),
+        topics=tuple(_topic_states(partitions)),
+        claimed=None,
         local_epoch=local_epoch,
         identity=identity(*state.holder(registry, opened.directories)),
         recover=take_over or recover,
         registry_epoch=state.last_epoch(registry),
         archive_id=state.archive_id(registry),
-        offline=[part for part, _ in partitions.outages],
+        offline=tuple(part for part, _ in partitions.outages),
         lost_host=recovering is not None,
         if_silent=not take_over,
     )
+    report = await link.start(OwnSession(link, local, request))
     remote_binding.record_remote(registry, settings.remote, claimed=report.claim.state is ClaimState.HELD)
     await _take_what_is_said(registry, partitions, local, link, report)
     try:
@@ -263,14 +265,12 @@ async def assemble_archive(opened: Opened) -> tuple[Broker, TierLink]:
     Raises StartRefused, RemoteUnavailable.
     """
     settings, registry, clock, partitions = opened.settings, opened.registry, opened.clock, _loaded(opened)
-    home, local = opened.directories[0], LocalLog(partitions, clock)
-    link: ArchiveLink
+    home = opened.directories[0]
+    link = TierLink(tierer_options(settings), clock, command=WATCH_COMMAND if settings.is_watch else opened.archivist)
     if settings.is_watch:
-        link = WatchLink(tierer_options(settings), local, Watched(partitions, home), clock)
+        await link.start(WatchSession(link, Watched(partitions, home)))
     else:
-        shows = Archived(partitions, logs_without_files(home))
-        link = ArchiveLink(tierer_options(settings), local, shows, clock, command=opened.archivist)
-    await link.open_archive(identity(*state.holder(registry, opened.directories)))
+        await link.start(ArchiveSession(link, Archived(partitions, logs_without_files(home))))
     remote_binding.store_remote(registry, settings.remote)
     try:
         local_epoch = max((partition.log.leader_epoch for partition in partitions), default=-1)
@@ -279,10 +279,6 @@ async def assemble_archive(opened: Opened) -> tuple[Broker, TierLink]:
         await link.close()
         raise
     return _broker(opened, partitions, link), link
-
-
-def _link(opened: Opened, local: LocalLog) -> TierLink:
-    return TierLink(tierer_options(opened.settings), local, opened.clock, command=opened.tierer)
 
 
 def tierer_options(settings: Settings) -> TiererOptions:

@@ -16,6 +16,7 @@ from tierd.daemon.failures import all_failures, export_failures
 from tierd.daemon.user_verbs import UserVerbs
 from tierd.remote.failures import printable
 from tierd.storage import ballast
+from tierd.tiering import messages as m
 from tierd.tiering.link import TierLink
 from tierd.tiering.verbs import Outcome, Report, VerbProgress, VerbResult, outcome_of, with_failures
 from tierd.web.control import Handler, Progress, Request
@@ -64,13 +65,13 @@ class Verbs:
             await self._broker.housekeeping.catch_up()
             if roll:
                 self._broker.housekeeping.tell_active()
-            return _answer(await _unless(link.verbs.plan("copy", roll=roll), lambda: link.heart.silence))
+            return _answer(await _unless(link.call(m.PlanCopy(roll)), lambda: link.heart.silence))
         if request.get("roll"):
             await self._broker.housekeeping.roll()
         await self._broker.housekeeping.catch_up()  # "all" includes what was closed a moment ago
         timeout_ms = request.get("timeout_ms")
         wait = bool(request.get("wait"))
-        work = link.verbs.copy(wait=wait, timeout_ms=timeout_ms, report=_reporter(progress))
+        work = link.run_command(m.Copy(wait, timeout_ms), _reporter(progress))
         if wait:
             work = self._complete_copy(work)
         try:
@@ -100,22 +101,20 @@ class Verbs:
             raise Usage("what lies on this disk is Kafka's: its retention.ms and retention.bytes say when it goes")
         if not request.get("dry_run"):
             await asyncio.get_running_loop().run_in_executor(None, ballast.keep, self._state_dir)  # room to note it
-        work = link.verbs.plan("evict") if request.get("dry_run") else link.verbs.evict(report=_reporter(progress))
+        work = link.run_command(m.Evict(dry=bool(request.get("dry_run"))), _reporter(progress))
         return _answer(await _unless(work, lambda: link.trouble))
 
     async def _keys(self, request: Request, progress: Progress) -> Answer:
         rows = [
             {"id": one.key_id, "active": one.active, "file": one.file, "segments": one.segments, "bytes": one.bytes}
             | {"complete": one.complete}
-            for one in await self._tiered().verbs.keys()
+            for one in await self._tiered().call(m.ListKeys())
         ]
         return Answer(rows)
 
     async def _rotate(self, request: Request, progress: Progress) -> Answer:
         link = self._tiered()
-        work = (
-            link.verbs.plan("rotate") if request.get("dry_run") else link.verbs.rotate_keys(report=_reporter(progress))
-        )
+        work = link.run_command(m.RotateKeys(dry=bool(request.get("dry_run"))), _reporter(progress))
         return _answer(await _unless(work, lambda: link.heart.silence))
 
     def _tiered(self) -> TierLink:

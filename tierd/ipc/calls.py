@@ -1,105 +1,288 @@
-"""Calls over a channel: numbers them, waits for replies, and carries errors across by their class's name."""
+"""Typed, bidirectional RPC between two tierd processes.
+
+Messages are frozen dataclasses. A `Request[Reply]` declares the type of its reply, so mypy checks both the caller and
+the handler. A `Notification` has no reply. On the wire, each message is the JSON array `[kind, call id, body]`, where
+the kind is "reply", "error", "progress" or the class name. Class names must therefore be unique.
+"""
 
 import asyncio
-from collections.abc import Callable, Sequence
+import inspect
+import json
+import logging
+import os
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from itertools import count
+from typing import Any, Generic, Self, TypeVar, get_args
 
 from tierd.base.errors import Archived, CorruptFile, DiskFull, RemoteUnavailable, StartRefused, TierdError, Usage
-from tierd.ipc.channel import Channel
+from tierd.ipc.channel import ChannelClosed
+from tierd.ipc.codec import BadMessage, decode, encode
 
-_KINDS: dict[str, type[TierdError]] = {
-    "RemoteUnavailable": RemoteUnavailable,
-    "StartRefused": StartRefused,
-    "Archived": Archived,
-    "DiskFull": DiskFull,
-    "Usage": Usage,
-}
+log = logging.getLogger(__name__)
+
+Reply = TypeVar("Reply")
+Progress = TypeVar("Progress")
+
+Route = tuple[type, Callable[..., Any]]
+"""A message class and its handler, as returned by `handled_by`."""
+
+_PRESERVED_ERRORS = {error.__name__: error for error in (RemoteUnavailable, StartRefused, Archived, DiskFull, Usage)}
+
+
+class Notification:
+    """A one-way message. Its handler runs as soon as it arrives, so notifications are applied in order."""
+
+    @classmethod
+    def handled_by(cls, handler: Callable[[Self], None]) -> Route:
+        return cls, handler
+
+
+class Request(Generic[Reply]):
+    """A message that is answered with a *Reply* or an error. Each request is handled in a task of its own."""
+
+    @classmethod
+    def handled_by(cls, handler: Callable[[Self, "Call"], Awaitable[Reply] | Reply]) -> Route:
+        return cls, handler
+
+
+class StreamingRequest(Request[Reply], Generic[Reply, Progress]):
+    """A request whose handler sends any number of *Progress* values before it replies."""
+
+
+@dataclass(frozen=True)
+class Cancel(Notification):
+    """The caller no longer needs the result of a call. By default this only sets `Call.cancelled`."""
+
+    call_id: int
+
+
+@dataclass(slots=True)
+class Call:
+    """The context of a request that is being handled."""
+
+    id: int
+    fds: list[int]
+    """The file descriptors that arrived with the request. The handler owns them."""
+    send_progress: Callable[[Any], None]
+    reply_fds: Sequence[int] = ()
+    """File descriptors to pass with the reply. They must stay open until it has been sent."""
+    cancelled: bool = False
+    """Any thread may poll this flag."""
 
 
 @dataclass(frozen=True, slots=True)
-class Failed:
-    """A reply. *kind* names the error class that the caller raises again."""
+class ErrorReply:
+    """An exception in transit. *kind* is the name of its class."""
 
-    call: int
     kind: str
     detail: str
     where: str = ""
     position: int = 0
 
+    @classmethod
+    def from_error(cls, error: BaseException) -> "ErrorReply":
+        """Convert *error*. A subclass of an error that callers handle is sent as that base class."""
+        if isinstance(error, CorruptFile):
+            return cls(CorruptFile.__name__, error.reason, error.where, error.position)
+        names = (name for name, base in _PRESERVED_ERRORS.items() if isinstance(error, base))
+        return cls(next(names, type(error).__name__), str(error))
+
+    def to_error(self) -> TierdError:
+        if self.kind == CorruptFile.__name__:
+            return CorruptFile(self.where, self.position, self.detail)
+        known = _PRESERVED_ERRORS.get(self.kind)
+        return CallFailed(f"{self.kind}: {self.detail}") if known is None else known(self.detail)
+
 
 class CallFailed(TierdError):
-    """The other process answered with an error that has no class of its own here."""
+    """The other process replied with an error whose class is not preserved across RPC."""
 
 
-def failed(call: int, error: BaseException) -> Failed:
-    """*error* as a reply; the nearest known class decides what is raised on the other side."""
-    if isinstance(error, CorruptFile):
-        return Failed(call, "CorruptFile", error.reason, error.where, error.position)
-    for name, kind in _KINDS.items():
-        if isinstance(error, kind):
-            return Failed(call, name, str(error))
-    return Failed(call, type(error).__name__, str(error))
+@dataclass(slots=True)
+class _PendingCall:
+    request: Request[Any]
+    future: asyncio.Future[tuple[Any, list[int]]]
+    on_reply: Callable[[Any], None] | None
+    on_progress: Callable[[Any], object] | None
 
 
-def raised(message: Failed) -> TierdError:
-    """The inverse of `failed`."""
-    if message.kind == "CorruptFile":
-        return CorruptFile(message.where, message.position, message.detail)
-    kind = _KINDS.get(message.kind)
-    return CallFailed(f"{message.kind}: {message.detail}") if kind is None else kind(message.detail)
+class RpcPeer:
+    """One end of an RPC connection: its handler table and its calls in flight. Event loop thread only.
 
+    A peer outlives its connections. The owner passes incoming messages to `receive` and reports a closed connection
+    with `connection_lost`. Calls raise *unavailable* if the other process is not running or exits before it replies.
 
-class Calls:
-    """Outstanding calls of one side. Loop thread only.
-
-    *pack* makes bytes of its messages; *gone* is what callers get when the other side goes meanwhile.
+    A TierdError or OSError from a request handler is raised in the caller. Any other exception is a bug and goes to
+    the event loop's exception handler.
     """
 
-    def __init__(self, pack: Callable[[Any], bytes], gone: type[TierdError] = RemoteUnavailable) -> None:
-        self._pack = pack
-        self._gone = gone
-        self._next = 1
-        self._waiting: dict[int, asyncio.Future[tuple[Any, list[int]]]] = {}
+    def __init__(
+        self, peer_name: str, send: Callable[[bytes, Sequence[int]], None], unavailable: type[TierdError]
+    ) -> None:
+        self._peer_name = peer_name
+        self._send = send
+        self._unavailable = unavailable
+        self._routes: dict[str, Route] = {}
+        self._call_ids = count(1)
+        self._pending: dict[int, _PendingCall] = {}
+        self._handling: dict[int, tuple[Call, asyncio.Task[None]]] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+        self.register(Cancel.handled_by(self._mark_cancelled))
 
-    async def ask(
-        self,
-        channel: Channel,
-        make: Callable[[int], Any],
-        on_cancel: Callable[[int], None] | None = None,
-        fds: Sequence[int] = (),
-    ) -> tuple[Any, list[int]]:
-        """Send `make(number)`, with *fds*, and give the reply and its descriptors.
+    # --- outgoing ----------------------------------------------------------------------------------------------------
+    async def call(
+        self, request: Request[Reply], *, fds: Sequence[int] = (), on_reply: Callable[[Reply], None] | None = None
+    ) -> Reply:
+        """Send *request* with the descriptors *fds* and return its reply. Cancelling the call sends `Cancel`.
 
-        Raises what the reply says, ChannelClosed before sending, *gone* when the other side goes meanwhile.
+        *on_reply* runs before any later message is handled, whereas the caller resumes only after that.
         """
-        number = self._next
-        self._next += 1
-        future: asyncio.Future[tuple[Any, list[int]]] = asyncio.get_running_loop().create_future()
-        self._waiting[number] = future
+        return (await self._exchange(request, fds, on_reply=on_reply))[0]
+
+    async def call_for_fds(self, request: Request[Reply]) -> tuple[Reply, list[int]]:
+        """Like `call`, but also return the descriptors that came with the reply. The caller must close them."""
+        return await self._exchange(request)
+
+    async def stream(
+        self, request: StreamingRequest[Reply, Progress], on_progress: Callable[[Progress], bool | None]
+    ) -> Reply:
+        """Like `call`. If *on_progress* returns False, send `Cancel`, ignore further progress and await the reply."""
+        return (await self._exchange(request, on_progress=on_progress))[0]
+
+    def notify(self, notification: Notification) -> None:
+        """Send *notification*, or drop it if the other process is not running."""
+        self._post(type(notification).__name__, 0, encode(type(notification), notification))
+
+    async def _exchange(
+        self,
+        request: Request[Reply],
+        fds: Sequence[int] = (),
+        on_reply: Callable[[Any], None] | None = None,
+        on_progress: Callable[[Any], object] | None = None,
+    ) -> tuple[Reply, list[int]]:
+        call_id, future = next(self._call_ids), asyncio.get_running_loop().create_future()
+        self._pending[call_id] = pending = _PendingCall(request, future, on_reply, on_progress)
         try:
-            channel.send(self._pack(make(number)), fds)
-            return await future
+            self._send(pack(type(request).__name__, call_id, encode(type(request), request)), fds)
+            return await pending.future
+        except ChannelClosed as error:
+            raise self._unavailable(f"{self._peer_name} is not running") from error
         except asyncio.CancelledError:
-            if on_cancel is not None:
-                on_cancel(number)
+            self.notify(Cancel(call_id))
             raise
         finally:
-            self._waiting.pop(number, None)
+            del self._pending[call_id]
 
-    def reply(self, message: Any, fds: list[int]) -> bool:
-        """Hand a reply to its caller; False when nobody waits for it any more (the descriptors are then still ours)."""
-        future = self._waiting.get(message.call)
-        if future is None or future.done():
-            return False
-        if isinstance(message, Failed):
-            future.set_exception(raised(message))
+    def _post(self, kind: str, call_id: int, body: Any, fds: Sequence[int] = ()) -> None:
+        try:
+            self._send(pack(kind, call_id, body), fds)
+        except ChannelClosed:
+            log.debug("dropping a %s message: %s is not running", kind, self._peer_name)
+
+    # --- incoming ----------------------------------------------------------------------------------------------------
+    def register(self, *routes: Route) -> None:
+        """Add handlers, replacing any earlier handlers of the same messages."""
+        self._routes.update((route[0].__name__, route) for route in routes)
+
+    def receive(self, raw: bytes, fds: list[int]) -> None:
+        """Handle one incoming message. Raise BadMessage if it is malformed or is an unknown notification."""
+        kind, call_id, body = unpack(raw)
+        if kind in ("reply", "error", "progress"):
+            self._receive_response(kind, call_id, body, fds)
+        elif kind in self._routes:
+            message_class, handler = self._routes[kind]
+            message = decode(message_class, body)
+            if isinstance(message, Request):
+                self._start_handler(handler, message, call_id, fds)
+            else:
+                handler(message)
+        elif call_id:
+            error = ErrorReply("UnsupportedRequest", f"{kind} has no handler in this mode or state")
+            self._post("error", call_id, encode(ErrorReply, error))
         else:
-            future.set_result((message, fds))
-        return True
+            raise BadMessage(f"unexpected {kind} notification from {self._peer_name}")
 
-    def drop_all(self, why: str) -> None:
-        """The other side is gone."""
-        for future in self._waiting.values():
-            if not future.done():
-                future.set_exception(self._gone(why))
+    def _receive_response(self, kind: str, call_id: int, body: Any, fds: list[int]) -> None:
+        pending = self._pending.get(call_id)
+        if pending is None or pending.future.done():
+            for fd in fds:
+                os.close(fd)
+        elif kind == "error":
+            pending.future.set_exception(decode(ErrorReply, body).to_error())
+        elif kind == "reply":
+            reply = decode(response_types(pending.request)[0], body)
+            if pending.on_reply is not None:
+                pending.on_reply(reply)
+            pending.future.set_result((reply, fds))
+        elif pending.on_progress is not None:
+            progress = decode(response_types(pending.request)[1], body)
+            if pending.on_progress(progress) is False:
+                pending.on_progress = None
+                self.notify(Cancel(call_id))
+
+    def _start_handler(self, handler: Callable[..., Any], request: Request[Any], call_id: int, fds: list[int]) -> None:
+        types = response_types(request)
+        call = Call(call_id, fds, lambda progress: self._post("progress", call_id, encode(types[1], progress)))
+
+        async def handle() -> None:
+            try:
+                reply = handler(request, call)
+                kind, body = "reply", encode(types[0], await reply if inspect.isawaitable(reply) else reply)
+            except (TierdError, OSError) as error:
+                kind, body = "error", encode(ErrorReply, ErrorReply.from_error(error))
+            if call_id in handling:  # otherwise the id may belong to a call of the next process
+                self._post(kind, call_id, body, call.reply_fds)
+
+        def finish(task: asyncio.Task[None]) -> None:
+            handling.pop(call_id, None)
+            self._tasks.discard(task)
+            if not task.cancelled():
+                task.result()
+
+        handling, task = self._handling, asyncio.create_task(handle())
+        handling[call_id] = call, task
+        self._tasks.add(task)
+        task.add_done_callback(finish)
+
+    def _mark_cancelled(self, cancel: Cancel) -> None:
+        if cancel.call_id in self._handling:
+            self._handling[cancel.call_id][0].cancelled = True
+
+    def cancel_handler(self, call_id: int) -> None:
+        """Cancel the task that is handling a call, if there is one. No reply is sent."""
+        if call_id in self._handling:
+            self._handling[call_id][1].cancel()
+
+    def stop_serving(self) -> None:
+        """Reject further requests, and cancel all running handlers except the one that calls this method."""
+        self._routes = {kind: route for kind, route in self._routes.items() if issubclass(route[0], Notification)}
+        for task in self._tasks - {asyncio.current_task()}:
+            task.cancel()
+
+    def connection_lost(self) -> None:
+        """Fail all outgoing calls. Running handlers finish, but their replies are discarded."""
+        self._handling.clear()
+        self._handling = {}
+        for pending in self._pending.values():
+            if not pending.future.done():
+                pending.future.set_exception(self._unavailable(f"{self._peer_name} exited before it replied"))
+
+
+def response_types(request: Request[Any]) -> tuple[Any, ...]:
+    """Return the reply type of *request*, followed by its progress type if it is a StreamingRequest."""
+    return get_args(vars(type(request))["__orig_bases__"][0])
+
+
+def pack(kind: str, call_id: int, body: Any) -> bytes:
+    """Serialize an envelope. *call_id* is 0 for a notification."""
+    return json.dumps([kind, call_id, body], separators=(",", ":")).encode()
+
+
+def unpack(raw: bytes) -> tuple[str, int, Any]:
+    """Parse an envelope. Raise BadMessage if it is malformed."""
+    try:
+        kind, call_id, body = json.loads(raw)
+    except (ValueError, TypeError) as error:
+        raise BadMessage(f"malformed IPC message: {error!r}") from error
+    return decode(str, kind), decode(int, call_id), body

@@ -1,115 +1,115 @@
-"""A child process at the other end of a socket pair: started, started again with back-off, ended. Loop thread only."""
+"""The parent's handle on a child process: spawn it, restart it with backoff, and stop it. Event loop thread only."""
 
 import asyncio
 import logging
 import os
 from collections.abc import Awaitable, Callable, Sequence
 
+from tierd.base.backoff import Backoff
 from tierd.base.clock import Clock
-from tierd.ipc.channel import Channel, ChannelClosed, OnMessage, pair
+from tierd.base.errors import TierdError
+from tierd.ipc.calls import RpcPeer
+from tierd.ipc.channel import Channel, ChannelClosed, pair
 
 log = logging.getLogger(__name__)
 
-_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.1, 10.0
-_STEADY_MS = 60_000
-"""A child that lived so long is started again without a pause."""
+_RESTART_BACKOFF = Backoff(100, 10_000)
+_STABLE_MS = 60_000
+"""The backoff is reset once a child has run for this long."""
 STOP_S = 5.0
 
 
 class Child:
-    """Runs *command* with `--fd N`, the number of its end of the pair. *on_gone* is called when it goes."""
+    """Runs *command* with `--fd N`, the child's end of a socket pair. The child exits when that socket closes.
+
+    Calls through `rpc` raise *unavailable* while no child is running. *on_exit* is called when the socket closes.
+    """
 
     def __init__(
-        self, name: str, command: Sequence[str], clock: Clock, on_message: OnMessage, on_gone: Callable[[], None]
+        self,
+        name: str,
+        command: Sequence[str],
+        clock: Clock,
+        unavailable: type[TierdError],
+        on_exit: Callable[[], None] = lambda: None,
     ) -> None:
-        self.name = name
-        self.gone = asyncio.Event()
-        """Set while none runs."""
-        self.gone.set()
+        self._name = name
         self._command = command
         self._clock = clock
-        self._on_message = on_message
-        self._on_gone = on_gone
+        self._on_exit = on_exit
         self._process: asyncio.subprocess.Process | None = None
         self.channel: Channel | None = None
+        self.rpc = RpcPeer(name, self._send, unavailable)
+        self.exited = asyncio.Event()
+        """Set while no child is connected."""
+        self.exited.set()
 
     @property
     def pid(self) -> int | None:
-        """Of the process that runs now."""
         return self._process.pid if self._process else None
 
     async def start(self) -> None:
-        """Raises OSError."""
-        ours, theirs = pair()
-        with theirs:
-            os.set_inheritable(theirs.fileno(), True)
+        """Spawn the child. Raise OSError if that fails."""
+        parent_end, child_end = pair()
+        with child_end:
+            os.set_inheritable(child_end.fileno(), True)
             self._process = await asyncio.create_subprocess_exec(
                 *self._command,
                 "--fd",
-                str(theirs.fileno()),
+                str(child_end.fileno()),
                 "--log-level",
                 logging.getLevelName(logging.getLogger("tierd").getEffectiveLevel()).lower(),
-                pass_fds=[theirs.fileno()],
+                pass_fds=[child_end.fileno()],
                 stdin=asyncio.subprocess.DEVNULL,
-                # Many threads with large buffers: one arena each would keep twice the memory (measured).
+                # Many threads allocate large buffers. With one malloc arena each, measured memory use doubles.
                 env={**os.environ, "MALLOC_ARENA_MAX": "2"},
             )
-        self.gone.clear()
-        self.channel = Channel(ours, self._on_message, self._closed)
+        self.exited.clear()
+        self.channel = Channel(parent_end, self.rpc.receive, self._on_closed)
 
-    def _closed(self) -> None:
-        self.gone.set()
-        self._on_gone()
+    def _on_closed(self) -> None:
+        self.exited.set()
+        self._on_exit()
+        self.rpc.connection_lost()
 
-    def tell(self, packed: bytes) -> bool:
-        """Send a message; False when there is nobody to send it to."""
-        if self.channel is None or self.gone.is_set():
-            return False
-        try:
-            self.channel.send(packed)
-        except ChannelClosed:
-            return False
-        return True
+    def _send(self, body: bytes, fds: Sequence[int]) -> None:
+        if self.channel is None:
+            raise ChannelClosed(f"{self._name} has not been started")
+        self.channel.send(body, fds)
 
-    def let_go(self) -> None:
-        """Close our end: the child ends with its own."""
+    def disconnect(self) -> None:
+        """Close the socket, which makes the child exit."""
         if self.channel is not None:
             self.channel.close()
-        self.gone.set()
+        self.exited.set()
 
     def kill(self) -> None:
-        """End the process that hangs; its socket closes with it, and `keep` starts another."""
+        """Kill an unresponsive child. This closes its socket, so `supervise` restarts it."""
         if self._process is not None and self._process.returncode is None:
             self._process.kill()
 
-    async def reap(self) -> int | None:
-        """Wait for the end of a child whose socket is closed; killed when it takes its time. Its exit code.
-
-        Cancelled while it waits, it can be called again.
-        """
+    async def reap(self) -> None:
+        """Wait for a disconnected child to exit, and kill it after STOP_S. May be called again if cancelled."""
         process = self._process
         if process is None:
-            return None
+            return
         try:
-            async with asyncio.timeout(STOP_S):  # `wait_for` of Python 3.11 loses a cancellation when both come at once
-                code = await process.wait()
+            async with asyncio.timeout(STOP_S):  # in Python 3.11, `wait_for` can swallow a simultaneous cancellation
+                await process.wait()
         except TimeoutError:
             process.kill()
-            code = await process.wait()
+            await process.wait()
         self._process = None
-        return code
 
-    async def keep(self, start_again: Callable[[], Awaitable[None]]) -> None:
-        """Whenever it is gone, *start_again*, for ever; pauses double while it does not live long."""
-        pause_s = _FIRST_PAUSE_S
-        begun_ms = self._clock.monotonic_ms()
+    async def supervise(self, restart: Callable[[], Awaitable[None]]) -> None:
+        """Call *restart*, with exponential backoff, each time the child exits. Runs until cancelled."""
+        failures, started_ms = 0, self._clock.monotonic_ms()
         while True:
-            await self.gone.wait()
+            await self.exited.wait()
             await self.reap()
-            if self._clock.monotonic_ms() - begun_ms > _STEADY_MS:
-                pause_s = _FIRST_PAUSE_S
-            log.error("%s is gone; it is started again", self.name, extra={"pause_s": pause_s})
-            await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
-            begun_ms = self._clock.monotonic_ms()
-            await start_again()
+            failures = 1 if self._clock.monotonic_ms() - started_ms > _STABLE_MS else failures + 1
+            delay_s = _RESTART_BACKOFF.delay_ms(failures) / 1000
+            log.error("%s exited; restarting it", self._name, extra={"pause_s": delay_s})
+            await asyncio.sleep(delay_s)
+            started_ms = self._clock.monotonic_ms()
+            await restart()

@@ -19,26 +19,24 @@ from tierd.base.errors import TierdError
 from tierd.base.ids import Uuid
 
 _Codec = Callable[[Any], Any]
-_PLAIN = (int, str, bool, float)
+_PLAIN = (int, str, bool, float, types.NoneType)
 
 
 class BadMessage(TierdError):
     """A message that does not fit its type: the other process is another build, or broken."""
 
 
-def encode(value: Any) -> Any:
-    """*value* (a dataclass) as JSON values."""
-    hint: Any = type(value)
+def encode(hint: Any, value: Any) -> Any:
+    """Convert *value*, whose type is *hint*, to JSON values."""
     return _encoder(hint)(value)
 
 
-def decode(cls: type, raw: Any) -> Any:
-    """Raise BadMessage unless *raw* is what `encode` makes of a *cls*."""
-    hint: Any = cls
+def decode(hint: Any, raw: Any) -> Any:
+    """Reverse `encode`. Raise BadMessage if *raw* does not match the type *hint*."""
     try:
         return _decoder(hint)(raw)
     except (KeyError, TypeError, ValueError, AttributeError) as error:
-        raise BadMessage(f"not a {cls.__name__}: {error!r}") from error
+        raise BadMessage(f"cannot decode IPC message as {hint}: {error!r}") from error
 
 
 @functools.cache
@@ -65,7 +63,10 @@ def _encoder(hint: Any) -> _Codec:
 def _encode_simple(hint: Any, origin: Any) -> _Codec:
     if isinstance(hint, type) and issubclass(hint, BaseModel):
         return lambda value: _reveal(value.model_dump())
-    if hint in _PLAIN or origin in (dict, Mapping):
+    if origin in (dict, Mapping):
+        key_code, value_code = map(_encoder, typing.get_args(hint))
+        return lambda value: [[key_code(key), value_code(element)] for key, element in value.items()]
+    if hint in _PLAIN:
         return lambda value: value
     if isinstance(hint, type) and issubclass(hint, Enum):
         return lambda value: value.value
@@ -98,7 +99,8 @@ def _decode_simple(hint: Any, origin: Any) -> _Codec:
     if hint in _PLAIN:
         return lambda raw: _checked(raw, hint)
     if origin in (dict, Mapping):
-        return lambda raw: dict(raw)
+        key_code, value_code = map(_decoder, typing.get_args(hint))
+        return lambda raw: {key_code(key): value_code(element) for key, element in raw}
     if hint is Path or (isinstance(hint, type) and issubclass(hint, Enum)):
         return lambda raw: hint(raw)
     raise TypeError(f"no codec for {hint!r}")

@@ -1,18 +1,15 @@
-"""`python -m tierd.tiering --fd N`: started by the broker's process, never by hand."""
-
-import argparse
+"""Entry point of the tierer process. The broker runs it as `python -m tierd.tiering --fd N`."""
 
 from tierd.base.logs import to_stderr
-from tierd.tiering.archive.process import ArchiveProcess
-from tierd.tiering.process import Process, main
-from tierd.tiering.watching.process import WatchProcess
+from tierd.ipc.child_main import child_arguments
+from tierd.tiering.modes import assemble_archive_mode, assemble_own_mode, assemble_watch_mode
+from tierd.tiering.process import main
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser(prog="python -m tierd.tiering", description=__doc__)
-    parser.add_argument("--fd", type=int, required=True, help="our end of the socket pair")
-    parser.add_argument("--archive", action="store_true", help="the bucket is only read")
-    parser.add_argument("--watch", action="store_true", help="a Kafka broker has the logs")
-    parser.add_argument("--log-level", default="info")
+    parser = child_arguments("tierd.tiering")
+    parser.add_argument("--archive", action="store_true", help="serve the bucket read-only")
+    parser.add_argument("--watch", action="store_true", help="archive the logs of a Kafka broker")
     arguments = parser.parse_args()
     to_stderr(arguments.log_level)
-    main(arguments.fd, WatchProcess if arguments.watch else ArchiveProcess if arguments.archive else Process)
+    mode = assemble_watch_mode if arguments.watch else assemble_archive_mode if arguments.archive else assemble_own_mode
+    main(arguments.fd, mode)

@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from tierd.base.errors import TierdError
-from tierd.tiering.messages import Alive
+from tierd.tiering.messages import Health
 
 log = logging.getLogger(__name__)
 
@@ -37,11 +37,11 @@ class Patience:
 class Heartbeat:
     """*ask* is one question, *end* ends the process that does not answer; `run` goes on until it is cancelled."""
 
-    def __init__(self, ask: Callable[[], Awaitable[Alive]], end: Callable[[], None], patience: Patience) -> None:
+    def __init__(self, ask: Callable[[], Awaitable[Health]], end: Callable[[], None], patience: Patience) -> None:
         self._ask = ask
         self._end = end
         self._patience = patience
-        self._last = Alive(0, 0, 0)
+        self._last = Health()
         self.silent_ms = 0
         """How long the tierer has not answered. Counted in looks: a broker that stood still itself accuses nobody."""
 
@@ -62,12 +62,12 @@ class Heartbeat:
 
     @property
     def hindrances(self) -> tuple[str, ...]:
-        """See `Alive`."""
+        """See `Health`."""
         return self._last.hindrances
 
     @property
     def failures(self) -> tuple[str, ...]:
-        """See `Alive`."""
+        """See `Health`."""
         return self._last.failures
 
     async def refresh(self) -> None:
@@ -119,8 +119,8 @@ class Heartbeat:
         self.silent_ms = 0
         self._take(asking)
 
-    def _take(self, asked: "asyncio.Future[Alive]") -> None:
-        self._last = Alive(0, 0, 0)
+    def _take(self, asked: "asyncio.Future[Health]") -> None:
+        self._last = Health()
         if asked.cancelled() or isinstance(asked.exception(), TierdError):
             return  # none runs, or it has just ended: `TierLink` starts another
         self._last = asked.result()

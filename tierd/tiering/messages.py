@@ -1,66 +1,104 @@
-"""What broker and tierer say to each other over their socket pair. Each message is idempotent.
+"""The RPC messages between the broker and the tierer. Every message is idempotent.
 
-Calls carry a number that the Reply repeats; notices carry none. A message is the JSON object
-`{"k": <class name>, "b": <fields>}`; `channel` splits what is too long for a packet.
+The broker first sends Configure, then the open request of its mode. After that, messages may come in any order.
 """
 
 from dataclasses import dataclass
 
 from tierd.base.ids import PartitionId, Uuid
-from tierd.ipc.calls import Failed
-from tierd.ipc.packing import Packing
+from tierd.ipc.calls import Notification, Request, StreamingRequest
+from tierd.remote.failures import Failure
+from tierd.remote.keys import Series
+from tierd.remote.nodes import NodeReport
 from tierd.remote.view import ArchivedTopic, Claim, RemotePartition, RemoteStatus
-from tierd.storage.view import AbortedTxn, PartitionView, Seed, TimestampOffset
-from tierd.tiering.options import OpenRequest, TiererOptions, TopicState
-from tierd.tiering.verb_messages import VerbMessage
-from tierd.tiering.verbs import VerbProgress, VerbResult
-from tierd.tiering.watching.messages import WatchMessage
+from tierd.storage.view import AbortedTxn, FollowedPartition, PartitionView, Seed, TimestampOffset
+from tierd.tiering.gaps import GapRow
+from tierd.tiering.options import OpenReport, OpenRequest, TiererOptions, TopicState
+from tierd.tiering.outlook import Outlook
+from tierd.tiering.pausing import Pause, Paused
+from tierd.tiering.refusals import RefusedDelete
+from tierd.tiering.sweep import SweepResult
+from tierd.tiering.usage import StoredRow, UsageRow
+from tierd.tiering.verbs import KeyUse, VerbProgress, VerbResult
+from tierd.tiering.watching.values import Ends
+from tierd.tiering.why import Why
 
 
-# --- calls of the broker ---------------------------------------------------------------------------------------------
-@dataclass(frozen=True, slots=True)
-class Configure:
-    """First message of a connection; answered by Done when the tierer has its lock and its catalog."""
+# --- process lifecycle (all modes) -----------------------------------------------------------------------------------
+@dataclass(frozen=True)
+class Configure(Request[None]):
+    """Take the state directory's lock, open the catalog and register the handlers of the mode."""
 
-    call: int
     options: TiererOptions
 
 
-@dataclass(frozen=True, slots=True)
-class Reconfigure:
-    """What may change while it runs is as *options* say from now on; answered by Done."""
+@dataclass(frozen=True)
+class Reconfigure(Request[None]):
+    """Apply those of *options* that can change at run time."""
 
-    call: int
     options: TiererOptions
 
 
-@dataclass(frozen=True, slots=True)
-class Open:
-    """Answered by Opened, or by Failed(refused)."""
+@dataclass(frozen=True)
+class Health:
+    """The reply to Ping. The defaults describe a healthy tierer, or one that is not configured yet."""
 
-    call: int
-    request: OpenRequest
-
-
-@dataclass(frozen=True, slots=True)
-class OpenArchive:
-    """In the place of Open where the bucket is only read; answered by ArchiveOpened, or by Failed."""
-
-    call: int
-
-
-@dataclass(frozen=True, slots=True)
-class NextArchive:
-    """Answered by ArchiveNews once there is any."""
-
-    call: int
+    bucket_silent_ms: int = 0
+    """Time since the first failed bucket request, if none has succeeded since."""
+    oldest_call_ms: int = 0
+    """Age of the oldest bucket request in flight."""
+    paused: bool = False
+    """Uploads are suspended by `tierd pause`."""
+    hindrances: tuple[str, ...] = ()
+    """Watch mode: conditions, other than bucket errors, that prevent pinning or uploading."""
+    pinned_bytes: int = 0
+    """Watch mode: size of the segments that Kafka has deleted and that are not uploaded yet."""
+    refusal: str | None = None
+    """The bucket's error message, if it is reachable but rejects every request."""
+    failures: tuple[str, ...] = ()
+    """A summary of the archiving failures, of bounded size."""
 
 
-@dataclass(frozen=True, slots=True)
-class Read:
-    """Answered by ReadDone with descriptors."""
+@dataclass(frozen=True)
+class Ping(Request[Health]):
+    """The heartbeat. The tierer replies regardless of other work."""
 
-    call: int
+
+@dataclass(frozen=True)
+class Stop(Request[None]):
+    """Abandon uploads and close everything. The process exits when the broker then closes the socket."""
+
+
+@dataclass(frozen=True)
+class GetUsage(Request[tuple[UsageRow, ...]]):
+    """Return the bucket request counts of this process, or those of *month* ("2026-12"; by default the current one)."""
+
+    month: str | None = None
+    since_start: bool = False
+
+
+# --- remote reads (all modes) ----------------------------------------------------------------------------------------
+@dataclass(frozen=True)
+class ReadSpan:
+    """A byte range of a cache file. *fd_index* selects one of the descriptors that accompany the reply."""
+
+    fd_index: int
+    position: int
+    length: int
+
+
+@dataclass(frozen=True)
+class ReadResult:
+    read_id: int
+    spans: tuple[ReadSpan, ...]
+    aborted: tuple[AbortedTxn, ...]
+    stop: int | None
+
+
+@dataclass(frozen=True)
+class Read(Request[ReadResult]):
+    """Read batches through the cache. If the call is cancelled, its download still completes into the cache."""
+
     part: PartitionId
     offset: int
     max_bytes: int
@@ -68,314 +106,336 @@ class Read:
     committed: bool
 
 
-@dataclass(frozen=True, slots=True)
-class ByTime:
-    call: int
+@dataclass(frozen=True)
+class ReleaseRead(Notification):
+    """The broker has sent the data of a read to its client, so the cache may reclaim the space."""
+
+    read_id: int
+
+
+@dataclass(frozen=True)
+class FindTimestamp(Request[TimestampOffset | None]):
     part: PartitionId
     timestamp_ms: int
     start: int
     stop: int
 
 
-@dataclass(frozen=True, slots=True)
-class LargestTimestamp:
-    call: int
+@dataclass(frozen=True)
+class FindLargestTimestamp(Request[TimestampOffset | None]):
     part: PartitionId
     start: int
     stop: int
 
 
-@dataclass(frozen=True, slots=True)
-class GetSeed:
-    call: int
-    part: PartitionId
+# --- uploads and admin commands (own mode and watch mode) ------------------------------------------------------------
+@dataclass(frozen=True)
+class GetStatus(Request[tuple[RemoteStatus, ...]]):
+    """Return the upload status of each partition."""
 
 
-@dataclass(frozen=True, slots=True)
-class PublishHead:
-    """Answered by Done when the head in the bucket is that of the catalog, or by Failed."""
-
-    call: int
-    part: PartitionId
-
-
-@dataclass(frozen=True, slots=True)
-class Hold:
-    """Answered by Done once no copy of the partition runs and all earlier ones are decided, or by Failed."""
-
-    call: int
-    part: PartitionId
+@dataclass(frozen=True)
+class Conditions:
+    notes: tuple[str, ...]
+    """Messages about the bucket's configuration, the disks and the upload backlog."""
+    refused: tuple[RefusedDelete, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class AskWhole:
-    """Whether a LIST shows whole copies of all offsets in [start, stop); answered by Whole or Failed."""
-
-    call: int
-    part: PartitionId
-    start: int
-    stop: int
+@dataclass(frozen=True)
+class GetConditions(Request[Conditions]):
+    """`tierd status`: return the information that is not specific to a partition."""
 
 
-@dataclass(frozen=True, slots=True)
-class Whole:
-    call: int
-    whole: bool
+@dataclass(frozen=True)
+class GetFailures(Request[tuple[Failure, ...]]):
+    """Return all current archiving failures."""
 
 
-@dataclass(frozen=True, slots=True)
-class GetStatus:
-    call: int
+@dataclass(frozen=True)
+class CheckTopicName(Request[str | None]):
+    """Return the reason why the object store would reject the keys of this topic, or None."""
+
+    topic: str
 
 
-@dataclass(frozen=True, slots=True)
-class Run:
-    """The verb `copy`, `evict` or `rotate`; Progress notices, then Ran. *dry*: only what it would do, with *roll* as if
-    the active segments had been closed. `keys`: which are in use."""
+@dataclass(frozen=True)
+class Copy(StreamingRequest[VerbResult, VerbProgress]):
+    """`tierd copy`. For `--roll`, the broker first rolls and flushes its logs and sends their new state."""
 
-    call: int
-    verb: str
-    wait: bool
-    timeout_ms: int | None
-    dry: bool
+    wait: bool = True
+    timeout_ms: int | None = None
+
+
+@dataclass(frozen=True)
+class PlanCopy(Request[VerbResult]):
+    """`tierd copy --dry-run`. With *roll*, treat the active segments, as last reported, as closed."""
+
     roll: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class Ping:
-    """Answered by Alive, whatever else is going on."""
-
-    call: int
+@dataclass(frozen=True)
+class ListKeys(Request[tuple[KeyUse, ...]]):
+    """`tierd keys list`."""
 
 
-@dataclass(frozen=True, slots=True)
-class Stop:
-    """Abandon uploads, close, end. Answered by Done."""
+@dataclass(frozen=True)
+class RotateKeys(StreamingRequest[VerbResult, VerbProgress]):
+    """`tierd keys rotate`."""
 
-    call: int
+    dry: bool = False
 
 
-# --- notices of the broker -------------------------------------------------------------------------------------------
-@dataclass(frozen=True, slots=True)
-class PartitionChanged:
+@dataclass(frozen=True)
+class SweepBucket(Request[SweepResult]):
+    """`tierd sweep`. With *purge*, also delete noncurrent object versions."""
+
+    dry: bool
+    purge: bool = False
+
+
+@dataclass(frozen=True)
+class RecheckRange(Request[int]):
+    """`tierd verify --heal`: check the segments of offsets [start, stop), and upload the corrupt ones again.
+
+    The reply is the number of segments that will be read.
+    """
+
+    part: PartitionId
+    start: int
+    stop: int
+
+
+@dataclass(frozen=True)
+class GetGaps(Request[tuple[GapRow, ...]]):
+    """`tierd gaps`."""
+
+
+@dataclass(frozen=True)
+class AcceptGap(Request[tuple[GapRow, ...]]):
+    """Accept the loss of offsets in [start, stop), or all losses of the partition if both bounds are None."""
+
+    topic: str
+    partition: int
+    start: int | None
+    stop: int | None
+    who: str
+    why: str
+    dry: bool
+
+
+@dataclass(frozen=True)
+class SetPause(Request[Paused]):
+    """`tierd pause`, or `tierd resume` if *pause* is None."""
+
+    pause: Pause | None
+    dry: bool
+
+
+@dataclass(frozen=True)
+class RetentionPreview:
+    trouble: str | None
+    """The reason why evictions and deletes are suspended, if they are."""
+    outlooks: tuple[Outlook, ...]
+    """Only the partitions in which a segment expires or is held back."""
+
+
+@dataclass(frozen=True)
+class PreviewRetention(Request[RetentionPreview]):
+    """`tierd retention --dry-run`: return what expires in the next *within_ms*, for one topic or all."""
+
+    within_ms: int
+    topic: str | None
+
+
+@dataclass(frozen=True)
+class Explanations:
+    """A field is None if the partition has no such segment."""
+
+    copy: Why | None
+    """Why the next segment has not been uploaded."""
+    local: Why | None
+    """Why the oldest local segment has not been evicted."""
+    remote: Why | None
+    """Why the oldest remote segment has not been deleted."""
+
+
+@dataclass(frozen=True)
+class ExplainPartition(Request[Explanations]):
+    """`tierd why`."""
+
+    part: PartitionId
+
+
+@dataclass(frozen=True)
+class GetStored(Request[tuple[StoredRow, ...]]):
+    """`tierd cost`: return how much data each topic has in the bucket."""
+
+
+# --- own mode: broker to tierer --------------------------------------------------------------------------------------
+@dataclass(frozen=True)
+class Open(Request[OpenReport]):
+    """Claim the bucket and start uploading. Fails with StartRefused if this daemon must not write there."""
+
+    request: OpenRequest
+
+
+@dataclass(frozen=True)
+class PartitionChanged(Notification):
     view: PartitionView
 
 
-@dataclass(frozen=True, slots=True)
-class TopicChanged:
+@dataclass(frozen=True)
+class TopicChanged(Notification):
     state: TopicState
 
 
-@dataclass(frozen=True, slots=True)
-class Release:
-    """The bytes of the read with this number were sent."""
+@dataclass(frozen=True)
+class Evict(StreamingRequest[VerbResult, VerbProgress]):
+    """`tierd evict`."""
 
-    read: int
-
-
-@dataclass(frozen=True, slots=True)
-class Cancel:
-    """Nobody waits for this call any more; what it downloads still lands in the cache."""
-
-    call: int
+    dry: bool = False
 
 
-# --- calls of the tierer ---------------------------------------------------------------------------------------------
-@dataclass(frozen=True, slots=True)
-class EvictLocal:
-    call: int
+@dataclass(frozen=True)
+class GetProducerState(Request[Seed]):
+    """Return the producer snapshot and the leader epochs at the end of the remote log."""
+
+    part: PartitionId
+
+
+@dataclass(frozen=True)
+class PublishHead(Request[None]):
+    """Reply once the partition's head in the bucket matches the catalog."""
+
+    part: PartitionId
+
+
+@dataclass(frozen=True)
+class HoldUploads(Request[None]):
+    """Reply once no upload of the partition is running and the outcome of all earlier ones is known."""
+
+    part: PartitionId
+
+
+@dataclass(frozen=True)
+class VerifyRange(Request[bool]):
+    """Return whether a LIST shows complete segments for all offsets in [start, stop)."""
+
+    part: PartitionId
+    start: int
+    stop: int
+
+
+@dataclass(frozen=True)
+class WriteBackup(Request[None]):
+    """Write the next file in a series of group offset or ACL backups."""
+
+    series: Series
+    raw: bytes
+
+
+@dataclass(frozen=True)
+class ReadBackup(Request[bytes | None]):
+    """Return the newest file in a series of backups, if there is one."""
+
+    series: Series
+
+
+# --- own mode: tierer to broker (see `LocalTier`) --------------------------------------------------------------------
+@dataclass(frozen=True)
+class EvictLocal(Request[int]):
     part: PartitionId
     local_start: int
 
 
-@dataclass(frozen=True, slots=True)
-class MoveLogStart:
-    call: int
+@dataclass(frozen=True)
+class MoveLogStart(Request[int]):
     part: PartitionId
     log_start: int
 
 
-# --- notices of the tierer -------------------------------------------------------------------------------------------
-@dataclass(frozen=True, slots=True)
-class RemoteChanged:
+@dataclass(frozen=True)
+class RemoteChanged(Notification):
     remote: RemotePartition
 
 
-@dataclass(frozen=True, slots=True)
-class ClaimChanged:
+@dataclass(frozen=True)
+class ClaimChanged(Notification):
     claim: Claim
 
 
-@dataclass(frozen=True, slots=True)
-class TopicIsNewer:
-    """In the bucket, than what the registry says."""
+@dataclass(frozen=True)
+class TopicIsNewer(Notification):
+    """The bucket has a newer configuration of this topic than the registry."""
 
     topic_id: Uuid
     config: dict[str, str]
 
 
-@dataclass(frozen=True, slots=True)
-class TombstoneWritten:
+@dataclass(frozen=True)
+class TombstoneWritten(Notification):
     topic_id: Uuid
 
 
-@dataclass(frozen=True, slots=True)
-class Progress:
-    """How far a running verb is."""
-
-    call: int
-    progress: VerbProgress
+# --- bucket polling (archive mode and watch mode) --------------------------------------------------------------------
+@dataclass(frozen=True)
+class OpenArchive(Request[tuple[ArchivedTopic, ...]]):
+    """Archive mode: scan the bucket, start polling it, and return all topics."""
 
 
-# --- replies ---------------------------------------------------------------------------------------------------------
-@dataclass(frozen=True, slots=True)
-class Done:
-    call: int
-
-
-@dataclass(frozen=True, slots=True)
-class Alive:
-    """How the tierer finds the bucket; both 0 when all is well, or before it is configured."""
-
-    call: int
-    bucket_silent_ms: int
-    """Since the first call that came to nothing, when none got an answer since."""
-    oldest_call_ms: int
-    """Age of the oldest call under way."""
-    paused: bool = False
-    """`tierd pause` holds all copies."""
-    hindrances: tuple[str, ...] = ()
-    """Beside a Kafka broker: what keeps records from being pinned or copied, other than the bucket."""
-    pinned_bytes: int = 0
-    """Disk space of what a Kafka broker has deleted and the bucket does not have."""
-    refusal: str | None = None
-    """What the bucket says, when it is not silent but lets nothing through."""
-    failures: tuple[str, ...] = ()
-    """A summary of the archiving failures, of bounded size."""
-
-
-@dataclass(frozen=True, slots=True)
-class Opened:
-    call: int
-    claim: Claim
-    remotes: tuple[RemotePartition, ...]
-    topics: tuple[TopicState, ...]
-    waiting: tuple[PartitionId, ...]
-    outside: tuple[PartitionId, ...]
-    archive_id: Uuid | None
-    claimed_ms: int | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class ArchiveOpened:
-    """All topics."""
-
-    call: int
-    topics: tuple[ArchivedTopic, ...]
-
-
-@dataclass(frozen=True, slots=True)
-class ArchiveNews:
-    """Since the last answer: topics that are new or others than before, and ids of those that are gone."""
-
-    call: int
-    topics: tuple[ArchivedTopic, ...]
-    gone: tuple[Uuid, ...]
+@dataclass(frozen=True)
+class TopicChanges:
+    changed: tuple[ArchivedTopic, ...]
+    removed: tuple[Uuid, ...]
     trouble: str | None
-    """Why what is shown may be old, in a sentence."""
+    """The reason why the topics may be out of date."""
 
 
-@dataclass(frozen=True, slots=True)
-class SpanOf:
-    """Bytes [position, position + length) of the descriptor with this index among those sent along."""
-
-    fd: int
-    position: int
-    length: int
+@dataclass(frozen=True)
+class PollTopics(Request[TopicChanges]):
+    """A long poll for the changes to the bucket's topics since the previous reply."""
 
 
-@dataclass(frozen=True, slots=True)
-class ReadDone:
-    call: int
-    spans: tuple[SpanOf, ...]
-    aborted: tuple[AbortedTxn, ...]
-    stop: int | None
+@dataclass(frozen=True)
+class Fleet:
+    nodes: tuple[NodeReport, ...]
+    owners: dict[str, int]
+    """For each partition name, the id of the Kafka broker from which it was last archived, according to its head."""
 
 
-@dataclass(frozen=True, slots=True)
-class TimeFound:
-    call: int
-    found: TimestampOffset | None
+@dataclass(frozen=True)
+class GetFleet(Request[Fleet]):
+    """`tierd status`: return the reports that watch mode instances have written to the bucket."""
 
 
-@dataclass(frozen=True, slots=True)
-class SeedFound:
-    call: int
-    seed: Seed
+# --- watch mode: only the tierer scans Kafka's log directories and queries the cluster -------------------------------
+@dataclass(frozen=True)
+class OpenWatch(Request[None]):
+    """Start pinning and uploading. Topics and replicas then arrive through PollTopics and PollReplicas."""
 
 
-@dataclass(frozen=True, slots=True)
-class StatusFound:
-    call: int
-    rows: tuple[RemoteStatus, ...]
+@dataclass(frozen=True)
+class ReplicaChanges:
+    changed: tuple[FollowedPartition, ...]
+    removed: tuple[PartitionId, ...]
+    complete: bool = True
+    """False if more changes are queued. A new tierer reports every replica, which may take several replies."""
 
 
-@dataclass(frozen=True, slots=True)
-class MovedTo:
-    call: int
-    offset: int
+@dataclass(frozen=True)
+class PollReplicas(Request[ReplicaChanges]):
+    """A long poll for the changes to the Kafka broker's local replicas since the previous reply."""
 
 
-@dataclass(frozen=True, slots=True)
-class Ran:
-    call: int
-    result: VerbResult
+@dataclass(frozen=True)
+class SetTailedPartitions(Notification):
+    """Consumers wait at the end of exactly these partitions. The tierer sends EndOffsetsChanged within about 100 ms."""
+
+    parts: tuple[PartitionId, ...]
 
 
-Message = (
-    Configure
-    | Reconfigure
-    | Open
-    | OpenArchive
-    | NextArchive
-    | Read
-    | ByTime
-    | LargestTimestamp
-    | GetSeed
-    | PublishHead
-    | Hold
-    | AskWhole
-    | Whole
-    | GetStatus
-    | Run
-    | Ping
-    | Stop
-    | PartitionChanged
-    | TopicChanged
-    | Release
-    | Cancel
-    | EvictLocal
-    | MoveLogStart
-    | RemoteChanged
-    | ClaimChanged
-    | TopicIsNewer
-    | TombstoneWritten
-    | Progress
-    | Done
-    | Alive
-    | Failed
-    | Opened
-    | ArchiveOpened
-    | ArchiveNews
-    | ReadDone
-    | TimeFound
-    | SeedFound
-    | StatusFound
-    | MovedTo
-    | Ran
-    | VerbMessage
-    | WatchMessage
-)
+@dataclass(frozen=True)
+class EndOffsetsChanged(Notification):
+    """A compact update for replicas of which only the end offsets have changed."""
 
-_PACKING: Packing[Message] = Packing(Message.__args__)
-pack, unpack = _PACKING.pack, _PACKING.unpack
+    ends: dict[PartitionId, Ends]

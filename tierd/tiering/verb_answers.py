@@ -1,127 +1,81 @@
-"""Answers with a tierer what verbs want of it: the calls of `verb_messages`."""
+"""The tierer's handlers for status requests and admin commands in the modes that upload: own mode and watch mode."""
 
-from collections.abc import Callable, Coroutine
 from dataclasses import replace
-from typing import Any
 
-from tierd.base.errors import TierdError
-from tierd.base.errors import Usage as WrongUsage
+from tierd.base.errors import Usage
 from tierd.base.ids import PartitionId
+from tierd.ipc.calls import Call
+from tierd.remote.failures import summarize
 from tierd.remote.key_limits import check_topic_name
-from tierd.remote.view import Waiting
+from tierd.remote.view import RemoteStatus, Waiting
 from tierd.tiering import ahead
-from tierd.tiering import verb_messages as m
+from tierd.tiering import messages as m
 from tierd.tiering.dropping import note
+from tierd.tiering.gaps import GapRow
+from tierd.tiering.process import TiererProcess
 from tierd.tiering.tierer import Tierer
-from tierd.tiering.usage import StoredRow, Usage
+from tierd.tiering.usage import StoredRow
+from tierd.tiering.verbs import VerbResult
 from tierd.tiering.why import Why, why_local, why_remote, why_uncopied
 
-Handlers = dict[type, Callable[[Any], Coroutine[Any, Any, m.VerbMessage]]]
 
+def register_uploader_handlers(process: TiererProcess, tierer: Tierer) -> None:
+    state = tierer.state
 
-def handlers(tierer: Callable[[], Tierer], usage: Callable[[], Usage | None]) -> Handlers:
-    """By message; *tierer* gives the one that is configured, or raises. An archive's process has only a *usage*."""
-    return {**_doing(tierer), **_asking(tierer, usage)}
+    async def get_status(request: m.GetStatus, _: Call) -> tuple[RemoteStatus, ...]:
+        return tuple(await tierer.status())
 
+    async def get_conditions(request: m.GetConditions, _: Call) -> m.Conditions:
+        return m.Conditions(tuple(tierer.notes()), tuple(await state.blocking(state.refusals.known)))
 
-def _doing(tierer: Callable[[], Tierer]) -> Handlers:
-    async def sweep(message: m.SweepBucket) -> m.VerbMessage:
-        result = await tierer().sweep.run(dry=message.dry, purge=message.purge, retry=True)
-        return m.Swept(message.call, result)
+    async def get_stored(request: m.GetStored, _: Call) -> tuple[StoredRow, ...]:
+        return tuple(StoredRow(*row) for row in await state.blocking(state.catalog.stored))
 
-    async def check_name(message: m.CheckTopicName) -> m.VerbMessage:
-        state = tierer().state
-        problem = await state.blocking(lambda: check_topic_name(state.bucket.store, state.bucket.keys, message.topic))
-        return m.TopicNameChecked(message.call, problem)
+    async def check_name(request: m.CheckTopicName, _: Call) -> str | None:
+        return await state.blocking(lambda: check_topic_name(state.bucket.store, state.bucket.keys, request.topic))
 
-    async def look_into(message: m.LookInto) -> m.VerbMessage:
-        return m.Looking(message.call, tierer().look_into(message.part, message.start, message.stop))
+    async def preview_retention(request: m.PreviewRetention, _: Call) -> m.RetentionPreview:
+        previews = await tierer.retention.outlooks(request.within_ms, request.topic)
+        return m.RetentionPreview(tierer.retention.trouble(), previews)
 
-    async def gaps(message: m.GetGaps) -> m.VerbMessage:
-        return m.GapsFound(message.call, await tierer().gaps.known())
+    async def rotate_keys(request: m.RotateKeys, call: Call) -> VerbResult:
+        return await (tierer.rotation.plan() if request.dry else tierer.rotation.rotate(call.send_progress))
 
-    async def accept(message: m.AcceptGap) -> m.VerbMessage:
-        accepted = await tierer().gaps.accept(
-            message.topic,
-            message.partition,
-            message.start,
-            message.stop,
-            who=message.who,
-            why=message.why,
-            dry=message.dry,
+    async def accept_gap(gap: m.AcceptGap, _: Call) -> tuple[GapRow, ...]:
+        return await tierer.gaps.accept(
+            gap.topic, gap.partition, gap.start, gap.stop, who=gap.who, why=gap.why, dry=gap.dry
         )
-        return m.GapsFound(message.call, accepted)
 
-    async def keep_file(message: m.KeepFile) -> m.VerbMessage:
-        await tierer().keep_file(message.series, message.raw)
-        return m.FileKept(message.call, None)
+    def add_health(health: m.Health) -> m.Health:
+        return replace(health, paused=state.paused is not None, failures=tuple(summarize(state.failures.current())))
 
-    async def get_file(message: m.GetFile) -> m.VerbMessage:
-        return m.FileKept(message.call, await tierer().kept_file(message.series))
-
-    async def pause(message: m.SetPause) -> m.VerbMessage:
-        return m.PauseSet(message.call, await tierer().pause(message.pause, dry=message.dry))
-
-    return {
-        m.SetPause: pause,
-        m.SweepBucket: sweep,
-        m.CheckTopicName: check_name,
-        m.LookInto: look_into,
-        m.GetGaps: gaps,
-        m.AcceptGap: accept,
-        m.KeepFile: keep_file,
-        m.GetFile: get_file,
-    }
-
-
-def _asking(tierer: Callable[[], Tierer], usage: Callable[[], Usage | None]) -> Handlers:
-    async def outlook(message: m.GetOutlook) -> m.VerbMessage:
-        retention = tierer().retention
-        found = await retention.outlooks(message.within_ms, message.topic)
-        return m.OutlookFound(message.call, retention.trouble(), found)
-
-    async def why(message: m.GetWhy) -> m.VerbMessage:
-        part, found = message.part, tierer()
-        return m.WhyFound(message.call, *reasons(found, part))
-
-    async def conditions(message: m.GetConditions) -> m.VerbMessage:
-        found, state = tierer(), tierer().state
-        notes = found.notes()
-        return m.ConditionsFound(message.call, tuple(notes), tuple(await state.blocking(state.refusals.known)))
-
-    async def failures(message: m.GetFailures) -> m.VerbMessage:
-        return m.FailuresFound(message.call, tuple(tierer().state.failures.current()))
-
-    async def used(message: m.GetUsage) -> m.VerbMessage:
-        meter = usage()
-        if meter is None:
-            raise TierdError("the tierer is not configured yet")
-        if message.since_start:
-            return m.UsageFound(message.call, tuple(meter.since_start()))
-        return m.UsageFound(message.call, await meter.rows(message.month))
-
-    async def stored(message: m.GetStored) -> m.VerbMessage:
-        state = tierer().state
-        rows = await state.blocking(state.catalog.stored)
-        return m.StoredFound(message.call, tuple(StoredRow(*row) for row in rows))
-
-    return {
-        m.GetConditions: conditions,
-        m.GetFailures: failures,
-        m.GetOutlook: outlook,
-        m.GetWhy: why,
-        m.GetUsage: used,
-        m.GetStored: stored,
-    }
+    process.health_hooks.append(add_health)
+    process.reconfigure_hooks.append(tierer.reconfigure)
+    process.rpc.register(
+        m.GetStatus.handled_by(get_status),
+        m.GetConditions.handled_by(get_conditions),
+        m.GetFailures.handled_by(lambda *_: tuple(state.failures.current())),
+        m.GetStored.handled_by(get_stored),
+        m.CheckTopicName.handled_by(check_name),
+        m.PreviewRetention.handled_by(preview_retention),
+        m.ExplainPartition.handled_by(lambda request, _: m.Explanations(*reasons(tierer, request.part))),
+        m.ListKeys.handled_by(lambda *_: tierer.rotation.uses()),
+        m.RotateKeys.handled_by(rotate_keys),
+        m.SweepBucket.handled_by(lambda request, _: tierer.sweep.run(dry=request.dry, purge=request.purge, retry=True)),
+        m.RecheckRange.handled_by(lambda request, _: tierer.look_into(request.part, request.start, request.stop)),
+        m.GetGaps.handled_by(lambda *_: tierer.gaps.known()),
+        m.AcceptGap.handled_by(accept_gap),
+        m.SetPause.handled_by(lambda request, _: tierer.pause(request.pause, dry=request.dry)),
+    )
 
 
 def reasons(tierer: Tierer, part: PartitionId) -> tuple[Why | None, Why | None, Why | None]:
     """Why the next segment of *part* is not copied, the oldest local one is on the disk, the oldest remote one in the
-    bucket. Raises WrongUsage when nobody knows the partition."""
+    bucket. Raises Usage when nobody knows the partition."""
     state, catalog, now_ms = tierer.state, tierer.state.catalog, tierer.state.clock.now_ms()
     view, row = state.views.get(part), catalog.partition(part)
     if view is None and row is None:
-        raise WrongUsage("the tierer knows nothing of this partition")
+        raise Usage("the tierer knows nothing of this partition")
     trouble = _trouble(tierer)
     copy = local = None
     if view is not None:

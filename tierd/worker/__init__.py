@@ -1,1 +1,1 @@
-"""A child process for work that is local, heavy and per record: cleaning partitions, looking at large batches."""
+"""The worker: a child process for CPU-heavy work on records, namely log compaction and validation of large batches."""

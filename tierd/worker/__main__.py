@@ -1,15 +1,16 @@
-"""`python -m tierd.worker --fd N`: started by the broker's process, never by hand."""
+"""Entry point of the worker process. The broker runs it as `python -m tierd.worker --fd N`."""
 
-import argparse
+import os
 
 from tierd.base.logs import to_stderr
-from tierd.worker.process import main
+from tierd.ipc.child_main import child_arguments, run_child
+from tierd.storage.disk import PosixDisk
+from tierd.worker.process import WorkerProcess
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser(prog="python -m tierd.worker", description=__doc__)
-    parser.add_argument("--fd", type=int, required=True, help="our end of the socket pair")
-    parser.add_argument("--log-level", default="info")
-    parser.add_argument("--nice", type=int, default=0, help="how far behind other processes it stands")
+    parser = child_arguments("tierd.worker")
+    parser.add_argument("--nice", type=int, default=0, help="increment of the process's nice value")
     arguments = parser.parse_args()
     to_stderr(arguments.log_level)
-    main(arguments.fd, arguments.nice)
+    os.nice(arguments.nice)
+    run_child("the worker", arguments.fd, lambda rpc, _: WorkerProcess(rpc, PosixDisk()))

@@ -8,12 +8,14 @@ import pytest
 from kit.clock import FakeClock
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.config.model import Remote
+from tierd.ipc.calls import pack
+from tierd.ipc.codec import encode
 from tierd.remote.view import ArchivedTopic
 from tierd.storage.view import FollowedPartition
-from tierd.tiering.messages import pack
+from tierd.tiering.link import TierLink
+from tierd.tiering.messages import EndOffsetsChanged, ReplicaChanges
 from tierd.tiering.options import TiererOptions
-from tierd.tiering.watching.link import WatchLink
-from tierd.tiering.watching.messages import EndsMoved, FollowedNews, PartitionEnds
+from tierd.tiering.watching.link import WatchSession
 from tierd.tiering.watching.values import Ends
 
 TOPIC_ID = Uuid(bytes(range(16)))
@@ -59,27 +61,25 @@ def shown() -> Shown:
 
 
 @pytest.fixture
-def link(shown: Shown, tmp_path: Path) -> WatchLink:
-    class Nothing:
-        """Nothing of the broker's own goes to the bucket."""
-
-    nothing: object = Nothing()
-    options = TiererOptions(remote=Remote(url="file:/nowhere"), state_dir=tmp_path, node_id=1)
-    return WatchLink(options, nothing, shown, FakeClock())  # type: ignore[arg-type]
+def client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> TierLink:
+    """A client without a tierer process. The tests deliver its messages."""
+    monkeypatch.setattr(TierLink, "subscribe", lambda *_: None)
+    return TierLink(TiererOptions(remote=Remote(url="file:/nowhere"), state_dir=tmp_path, node_id=1), FakeClock())
 
 
-def test_ends_alone_may_move(link: WatchLink, shown: Shown) -> None:
-    link._take_files(FollowedNews(1, (replica(0), replica(1)), ()))
+def test_end_offset_updates_apply_to_known_replicas_only(client: TierLink, shown: Shown) -> None:
+    WatchSession(client, shown)._apply_replicas(ReplicaChanges((replica(0), replica(1)), ()))
     ends = Ends(high_watermark=17, last_stable=16, leader_epoch=0)
-    moved = EndsMoved((PartitionEnds(PartitionId(TOPIC_ID, 1), ends), PartitionEnds(PartitionId(TOPIC_ID, 5), ends)))
-    link._message(pack(moved), [])
+    change = EndOffsetsChanged({PartitionId(TOPIC_ID, 1): ends, PartitionId(TOPIC_ID, 5): ends})
+    client.rpc.receive(pack("EndOffsetsChanged", 0, encode(EndOffsetsChanged, change)), [])
     assert shown.ends == {0: 10, 1: 17}
 
 
-def test_what_the_next_tierer_does_not_name_is_gone(link: WatchLink, shown: Shown) -> None:
-    link._take_files(FollowedNews(1, (replica(0), replica(1), replica(2)), ()))
-    link._unnamed = set(link._files)
-    link._take_files(FollowedNews(1, (replica(0, 20),), (), complete=False))
+def test_replicas_that_a_restarted_tierer_does_not_report_are_removed(client: TierLink, shown: Shown) -> None:
+    session = WatchSession(client, shown)
+    session._apply_replicas(ReplicaChanges((replica(0), replica(1), replica(2)), ()))
+    session._unconfirmed = set(session._replicas)
+    session._apply_replicas(ReplicaChanges((replica(0, 20),), (), complete=False))
     assert shown.ends == {0: 20, 1: 10, 2: 10}
-    link._take_files(FollowedNews(2, (replica(2),), (), complete=True))
+    session._apply_replicas(ReplicaChanges((replica(2),), (), complete=True))
     assert shown.ends == {0: 20, 2: 10}

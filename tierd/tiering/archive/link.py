@@ -1,125 +1,61 @@
-"""The broker's end where the bucket is only read: the RemoteTier of an archive. Loop thread only."""
+"""The broker's side of archive mode: mirrors the bucket's topics as the poller reports them. Event loop only."""
 
-import asyncio
-import logging
-import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from typing import Protocol
 
-from tierd.base.clock import Clock
-from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
-from tierd.remote.view import ArchivedTopic, Claim, ClaimState, RemotePartition, RemoteStatus
-from tierd.storage.view import PartitionView
+from tierd.remote.view import ArchivedTopic, RemoteStatus
 from tierd.tiering import messages as m
-from tierd.tiering.heartbeat import Patience
 from tierd.tiering.link import TierLink
-from tierd.tiering.options import Identity, OpenRequest, TiererOptions
-from tierd.tiering.ports import LocalTier
-
-log = logging.getLogger(__name__)
-
-COMMAND = (sys.executable, "-P", "-m", "tierd.tiering", "--archive")
-_NOBODY = Claim(state=ClaimState.NONE, epoch=0, detail="the bucket is only read")
 
 
-class Shows(Protocol):
-    """What clients see of the bucket. `broker.archived.Archived` has this shape."""
+class TopicSink(Protocol):
+    """The broker component that serves the bucket's topics to clients."""
 
     def show(self, topics: Iterable[ArchivedTopic], gone: Iterable[Uuid]) -> None:
-        """*topics* are new or others than before; those with the ids *gone* are no more."""
+        """Add or update *topics*, and remove the topics whose ids are in *gone*."""
 
 
-class ArchiveLink(TierLink):
-    """`open_archive` starts the first tierer and shows what the bucket has; `follow` goes on with what is new."""
+class TopicMirror:
+    """Applies the bucket poller's results to the client and to the broker. Watch mode uses it too."""
 
-    def __init__(
-        self,
-        options: TiererOptions,
-        local: LocalTier,
-        shows: Shows,
-        clock: Clock,
-        *,
-        command: Sequence[str] = COMMAND,
-        patience: Patience | None = None,
-    ) -> None:
-        super().__init__(options, local, clock, command=command, patience=patience)
-        self._claim = _NOBODY
-        self._shows = shows
-        self._topics: dict[Uuid, ArchivedTopic] = {}
-        self._old: str | None = None
-        self._following: asyncio.Task[None] | None = None
+    def __init__(self, client: TierLink, sink: TopicSink) -> None:
+        self._client = client
+        self._sink = sink
+        self.topics: dict[Uuid, ArchivedTopic] = {}
 
-    async def open_archive(self, identity: Identity) -> None:
-        """All that the bucket has is shown when this returns. Raises StartRefused, RemoteUnavailable."""
-        await self.open((), topics=(), local_epoch=-1, identity=identity)
-        self._following = asyncio.create_task(self._follow())
-        self._following.add_done_callback(self._followed)
+    def subscribe(self) -> None:
+        self._client.subscribe(m.PollTopics(), self.apply, "the bucket")
 
-    async def _start(self, request: OpenRequest) -> m.Opened:
-        await self._child.start()
-        await self._ask(lambda n: m.Configure(n, self._options))
-        opened: m.ArchiveOpened = await self._ask(m.OpenArchive)
-        self.running.set()
-        self._old = None
-        self._show_all(opened.topics)
-        return m.Opened(opened.call, self._claim, (), (), (), (), None)
+    def apply(self, changes: m.TopicChanges) -> None:
+        self._client.stale_reason = changes.trouble
+        remotes = self._client.remotes
+        for topic_id in (*changes.removed, *(topic.topic_id for topic in changes.changed)):
+            if (old := self.topics.pop(topic_id, None)) is not None:
+                for partition in old.partitions:
+                    del remotes[partition.remote.id]
+        for topic in changes.changed:
+            self.topics[topic.topic_id] = topic
+            remotes.update((partition.remote.id, partition.remote) for partition in topic.partitions)
+        self._sink.show(changes.changed, changes.removed)
 
-    def _show_all(self, topics: Sequence[ArchivedTopic]) -> None:
-        """What a tierer that has just begun has found."""
-        here = {topic.topic_id for topic in topics}
-        self._show(topics, [topic_id for topic_id in self._topics if topic_id not in here])
+    def status(self) -> dict[PartitionId, RemoteStatus]:
+        remotes = self._client.remotes.items()
+        return {part: RemoteStatus(remote=remote, oldest_uncopied_ms=None, waiting=None) for part, remote in remotes}
 
-    async def _follow(self) -> None:
-        while True:
-            await self.running.wait()
-            try:
-                news: m.ArchiveNews = await self._ask(m.NextArchive)
-            except RemoteUnavailable:  # it has ended; the next one shows everything when it opens
-                await self._child.gone.wait()
-                continue
-            self._old = news.trouble
-            self._show(news.topics, news.gone)
 
-    def _followed(self, task: "asyncio.Task[None]") -> None:
-        """Nobody expected an error: what is shown stays as it is, and that is told."""
-        if not task.cancelled() and (error := task.exception()) is not None:
-            self._old = f"what is new in the bucket is not shown until a restart: {error!r}"
-            log.critical("the archive is not followed any more", exc_info=error)
+class ArchiveSession:
+    def __init__(self, client: TierLink, sink: TopicSink) -> None:
+        self._client = client
+        self._mirror = TopicMirror(client, sink)
+        self._mirror.subscribe()
 
-    def _show(self, topics: Sequence[ArchivedTopic], gone: Sequence[Uuid]) -> None:
-        for topic_id in gone:
-            self._topics.pop(topic_id, None)
-        self._topics.update({topic.topic_id: topic for topic in topics})
-        self._shows.show(topics, gone)
-
-    async def close(self) -> None:
-        if self._following is not None:
-            self._following.cancel()
-            await asyncio.gather(self._following, return_exceptions=True)
-        await super().close()
-
-    @property
-    def trouble(self) -> str | None:
-        return super().trouble or self._old
-
-    # --- RemoteTier: there is nothing to tell, and all that is to be known is here ------------------------------------
-    def remote_partition(self, part: PartitionId) -> RemotePartition | None:
-        topic = self._topics.get(part.topic_id)
-        known = () if topic is None else topic.partitions
-        return known[part.partition].remote if part.partition < len(known) else None
+    async def open(self) -> None:
+        """Return once the broker serves exactly the topics that are in the bucket."""
+        topics = await self._client.rpc.call(m.OpenArchive())
+        self._client.running.set()
+        removed = self._mirror.topics.keys() - {topic.topic_id for topic in topics}
+        self._mirror.apply(m.TopicChanges(topics, tuple(removed), None))
 
     async def status(self) -> dict[PartitionId, RemoteStatus]:
-        remotes = [one.remote for topic in self._topics.values() for one in topic.partitions]
-        return {one.id: RemoteStatus(remote=one, oldest_uncopied_ms=None, waiting=None) for one in remotes}
-
-    def partition_changed(self, view: PartitionView) -> None:
-        """Only the broker's own topics change, and nothing of them goes to the bucket."""
-
-    def topic_changed(
-        self, topic: str, topic_id: Uuid, partitions: int, config: dict[str, str], created_ms: int
-    ) -> None:
-        """As above."""
-
-    def topic_deleted(self, topic: str, topic_id: Uuid, partitions: int, deleted_ms: int) -> None:
-        """As above."""
+        return self._mirror.status()

@@ -1,156 +1,95 @@
-"""The tierer's process beside a Kafka broker: an archive's, which looks at the bucket and reads, and a `WatchTierer`.
-
-First Configure, then OpenArchive, from which on closed segments are kept; then all that an archive is asked.
-NextFollowed and Tailing are about Kafka's own files.
-"""
+"""The tierer's handlers for watch mode: startup, the Kafka broker's replicas, and `tierd copy`. Event loop only."""
 
 import asyncio
 import logging
-from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any
 
-from tierd.base.errors import TierdError
-from tierd.base.ids import PartitionId
-from tierd.config.state_files import CACHE, COPIES
+from tierd.base.backoff import Backoff
+from tierd.ipc.calls import Call
 from tierd.remote.failures import BUCKET_ERRORS, Operation
-from tierd.remote.keyring import load_ring
-from tierd.remote.open import Bucket
-from tierd.remote.readonly import ReadOnlyStore
 from tierd.tiering import messages as m
 from tierd.tiering.archive.keeper import Keeper
-from tierd.tiering.archive.process import ArchiveProcess
-from tierd.tiering.archive.survey import Survey
-from tierd.tiering.equipment import equip, open_catalog, reader_options
 from tierd.tiering.keys import try_keys
-from tierd.tiering.reader import RemoteReader
-from tierd.tiering.verbs import Outcome
-from tierd.tiering.watching import messages as w
-from tierd.tiering.watching.beside import beside
+from tierd.tiering.process import TiererProcess
+from tierd.tiering.verbs import Outcome, VerbResult
 from tierd.tiering.watching.cluster import ClusterSilent
 from tierd.tiering.watching.tierer import WatchTierer
-from tierd.tiering.watching.values import Ends
 
 log = logging.getLogger(__name__)
 
+_MAX_RETRY_MS = 30_000
 
-class WatchProcess(ArchiveProcess):
-    """See the module."""
 
-    _watching: WatchTierer | None = None
-    _opened: "asyncio.Task[None] | None" = None
-    _always: "tuple[asyncio.Task[None], ...]" = ()
+class WatchModeHandlers:
+    def __init__(self, process: TiererProcess, tierer: WatchTierer, poller: Keeper) -> None:
+        self._process = process
+        self._tierer = tierer
+        self._poller = poller
+        self._pipeline = tierer.following
 
-    async def _configure(self, message: m.Configure) -> m.Message:
-        options = message.options
-        assert options.watch is not None
-        ring = load_ring(options.remote.encryption.key_files, options.remote.encryption.active)
-        self._equipment = has = await equip(options, ring, self._clock, self._disk)
-        look = Bucket(ReadOnlyStore(has.store), has.bucket.keys, has.bucket.url, ring)
-        survey = Survey(look, has.catalog)
-        reading = replace(reader_options(options), pass_gaps=True)
-        self._reader = reader = RemoteReader(
-            look.store, has.catalog, options.state_dir / CACHE, self._clock, reading, ring, survey.has_passed
+    def register(self) -> None:
+        self._process.health_hooks.append(self._add_health)
+        self._process.rpc.register(
+            m.OpenWatch.handled_by(self._open),
+            m.PollReplicas.handled_by(self._poll_replicas),
+            m.SetTailedPartitions.handled_by(lambda tailed: self._tierer.tailed(tailed.parts)),
+            m.Copy.handled_by(self._copy),
+            m.PlanCopy.handled_by(self._plan_copy),
         )
-        self._keeper = Keeper(
-            survey, options.remote.refresh_interval_ms, forget=reader.forget, rearranged=reader.rearranged
-        )
-        self._tierer = self._watching = WatchTierer(
-            options,
-            self._clock,
-            has.bucket,
-            open_catalog(options.state_dir / COPIES),
-            await asyncio.to_thread(beside, options.watch, options.node_id, self._disk, self._clock),
-            disk=self._disk,
-            survey=survey,
-            forget=reader.forget,
-            fatal=self.fatal,
-        )
-        return m.Done(message.call)
 
-    async def _call(self, message: Any) -> None:
-        if isinstance(message, w.NextFollowed):
-            self._send(w.FollowedNews(message.call, *await self._open_watching().following.telling.news()))
+    async def _open(self, request: m.OpenWatch, _: Call) -> None:
+        """Reply even if the bucket is unreachable, because closed segments must be pinned in the meantime."""
+        process, tierer = self._process, self._tierer
+        process.spawn(tierer.follow())
+        process.spawn(tierer.tail(lambda ends: process.rpc.notify(m.EndOffsetsChanged(dict(ends)))))
+        process.tasks.append(opening := asyncio.create_task(self._open_bucket()))
+        await asyncio.wait({opening}, timeout=tierer.state.options.silence_ms / 1000)
+        if opening.done():
+            opening.result()
         else:
-            await super()._call(message)
-
-    def _message(self, body: bytes, fds: list[int]) -> None:
-        message = m.unpack(body)
-        if isinstance(message, w.Tailing):
-            self._open_watching().tailed(message.parts)
-        else:
-            super()._message(body, fds)
-
-    def _open_watching(self) -> WatchTierer:
-        if self._watching is None:
-            raise TierdError("the tierer is not configured yet")
-        return self._watching
-
-    def _moved(self, ends: Mapping[PartitionId, Ends]) -> None:
-        self._send(w.EndsMoved(tuple(w.PartitionEnds(part, one) for part, one in ends.items())))
-
-    async def _run(self, message: m.Run) -> m.Ran:
-        if message.verb != "copy":
-            return await super()._run(message)
-        tierer = self._open_watching()
-        following, totals = tierer.following, tierer.copying.totals
-        segments, size_bytes = totals.segments, totals.bytes
-        await (following.catch_up() if message.wait else following.look())  # includes segments that just closed
-        if message.dry or not message.wait:
-            return await super()._run(message)
-        await following.filling.now()
-        result = (await super()._run(message)).result
-        if result.outcome is Outcome.DONE and following.asking.silence and tierer.keeping.pins.unsure_ends:
-            result = replace(result, outcome=Outcome.PINNED, detail=f"closed segments wait: {following.asking.silence}")
-        return m.Ran(
-            message.call, replace(result, segments=totals.segments - segments, bytes=totals.bytes - size_bytes)
-        )
-
-    async def _ping(self, message: m.Ping) -> m.Alive:
-        alive = await super()._ping(message)
-        if self._watching is None:
-            return alive
-        following = self._watching.following
-        return replace(alive, hindrances=tuple(following.hindrances()), pinned_bytes=following.keeping.only_here_bytes)
-
-    async def _open_archive(self, message: m.OpenArchive) -> m.Message:
-        """Answers without a topic when the bucket is silent: what closes is to be kept meanwhile."""
-        tierer = self._open_watching()
-        self._always = asyncio.create_task(tierer.follow()), asyncio.create_task(tierer.tail(self._moved))
-        for task in self._always:
-            task.add_done_callback(self._looked)
-        self._opened = asyncio.create_task(self._open_bucket(tierer))
-        done, _ = await asyncio.wait({self._opened}, timeout=tierer.state.options.silence_ms / 1000)
-        for task in done:
-            task.result()
-        if not done:
-            self._opened.add_done_callback(self._looked)
+            opening.add_done_callback(process.exit_if_failed)
         tierer.schedule()
-        return m.ArchiveOpened(message.call, ())
 
-    async def _open_bucket(self, tierer: WatchTierer) -> None:
-        """Once it answers. Raises StartRefused."""
-        keeper, retry_s = self._open_keeper(), tierer.state.options.retry_ms / 1000
-        while True:
+    async def _open_bucket(self) -> None:
+        """Retry until the bucket and the cluster are reachable, then start the poller. Raises StartRefused."""
+        tierer, poller = self._tierer, self._poller
+        for delay_s in Backoff(tierer.state.options.retry_ms, _MAX_RETRY_MS).delays_s():
             try:
                 await tierer.enter()
-                await keeper.catch_up()
-                await asyncio.to_thread(try_keys, tierer.leading.survey.catalog, keeper.bucket)
+                await poller.catch_up()
+                await asyncio.to_thread(try_keys, tierer.leading.survey.catalog, poller.bucket)
             except (*BUCKET_ERRORS, ClusterSilent) as error:
                 log.warning("cannot open the archive; retrying", extra={"why": str(error)})
                 tierer.state.claim_status.record_failure(tierer.state.bucket.url, error)
-                await asyncio.sleep(retry_s)
-                retry_s = min(2 * retry_s, 30.0)
+                await asyncio.sleep(delay_s)
             else:
                 break
         tierer.state.failures.succeeded(Operation.CLAIM)
-        self._looking = asyncio.create_task(keeper.run(by_heads=True))
-        self._looking.add_done_callback(self._looked)
-        tierer.following.asked.set()
+        self._process.spawn(poller.run(by_heads=True))
+        self._pipeline.asked.set()
 
-    async def close(self) -> None:
-        running = [*self._always, *([] if self._opened is None else [self._opened])]
-        for task in running:
-            task.cancel()
-        await asyncio.gather(*running, return_exceptions=True)
-        await super().close()
+    async def _poll_replicas(self, request: m.PollReplicas, _: Call) -> m.ReplicaChanges:
+        return m.ReplicaChanges(*await self._pipeline.telling.news())
+
+    async def _plan_copy(self, request: m.PlanCopy, _: Call) -> VerbResult:
+        await self._pipeline.look()
+        return await self._tierer.verbs.plan("copy", roll=request.roll)
+
+    async def _copy(self, request: m.Copy, call: Call) -> VerbResult:
+        """Rescan the log directories first, so that the command includes segments that have just been closed."""
+        tierer, pipeline, totals = self._tierer, self._pipeline, self._tierer.copying.totals
+        if not request.wait:
+            await pipeline.look()
+            return await tierer.verbs.copy(wait=False, timeout_ms=request.timeout_ms, report=call.send_progress)
+        segments, size_bytes = totals.segments, totals.bytes
+        await pipeline.catch_up()
+        await pipeline.filling.now()
+        result = await tierer.verbs.copy(wait=True, timeout_ms=request.timeout_ms, report=call.send_progress)
+        if result.outcome is Outcome.DONE and pipeline.asking.silence and tierer.keeping.pins.unsure_ends:
+            detail = f"closed segments cannot be uploaded yet: {pipeline.asking.silence}"
+            result = replace(result, outcome=Outcome.PINNED, detail=detail)
+        return replace(result, segments=totals.segments - segments, bytes=totals.bytes - size_bytes)
+
+    def _add_health(self, health: m.Health) -> m.Health:
+        pipeline = self._pipeline
+        return replace(health, hindrances=tuple(pipeline.hindrances()), pinned_bytes=pipeline.keeping.only_here_bytes)

@@ -87,7 +87,7 @@ def test_the_answer_waits_for_the_buckets_head_but_not_for_ever(tmp_path: Path) 
 
 
 def test_a_head_that_a_full_disk_held_up_is_written_later(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(delete_records_api, "_AGAIN_S", 0.01)
+    monkeypatch.setattr(delete_records_api, "_RETRY_DELAY_S", 0.01)
     tier = FileTier(tmp_path / "bucket")
     with running(tmp_path, tier) as broker, Client(broker.address) as client:
         client.create("t")

@@ -71,7 +71,7 @@ def test_a_partition_behind_a_bucket_that_is_away_says_so_and_begins_once_it_ans
     async def begin() -> None:
         await begin_one(partition, 3, tier, over=False, start_known=True)  # type: ignore[arg-type]
 
-    with pytest.raises(RemoteUnavailable, match=r"t-0: the disk is behind the bucket.*start again when") as caught:
+    with pytest.raises(RemoteUnavailable, match=r"t-0: the local log is behind the bucket.*start again when") as caught:
         asyncio.run(begin())
     assert exit_of(caught.value) is Exit.BUCKET_SILENT
     assert logged.log_end == 0
@@ -94,7 +94,7 @@ def test_only_a_disk_that_has_lost_something_is_warned_about(
     partition.remote = tier.remote_partition(partition.id)
     with caplog.at_level(logging.WARNING):
         asyncio.run(begin_one(partition, 3, tier, over=False, start_known=False))  # type: ignore[arg-type]
-    told = ["the disk had fallen behind the bucket", "log start was lost, taken from the bucket"]
+    told = ["the local log is behind the bucket", "log start was lost, taken from the bucket"]
     assert [one.message for one in caplog.records] == ([] if taken else told)
     assert (logged.log_start, logged.log_end, directory.set_aside.count) == (0, 100, 0)
     directory.close(clean=True)

@@ -185,7 +185,7 @@ def test_without_slots_there_are_no_sessions() -> None:
 
 
 def test_partitions_of_all_sessions_are_bounded() -> None:
-    sessions = FetchSessions(FakeClock(), 100, {}, most_partitions=10)
+    sessions = FetchSessions(FakeClock(), 100, {}, max_partitions=10)
     assert make(sessions, 11) == 0
     first, second = make(sessions, 6), make(sessions, 4)
     assert first
@@ -199,7 +199,7 @@ def test_partitions_of_all_sessions_are_bounded() -> None:
 
 def test_counts_hold_whatever_comes() -> None:
     dice, clock = random.Random(3), FakeClock()
-    sessions = FetchSessions(clock, 5, {}, most_partitions=40)
+    sessions = FetchSessions(clock, 5, {}, max_partitions=40)
     known: list[int] = []
     for _ in range(3000):
         clock.advance(dice.randrange(30_000))

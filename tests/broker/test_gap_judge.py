@@ -275,10 +275,10 @@ def test_what_the_readers_of_lost_offsets_wait_for_is_named(tmp_path: Path) -> N
         assert one.kind is Kind.UNDECIDED
         return one.detail
 
-    assert told().endswith("reads there wait until the bucket has been looked at")
+    assert told().endswith("reads there wait until the bucket is checked")
     assert partition.remote is not None
     partition.remote = replace(partition.remote, lost=((0, 10),))
-    assert "has lost offsets 0 to 9; they are copied again" in told()
+    assert "has lost offsets 0 to 9; they will be copied again" in told()
     logged.settings = replace(logged.settings, remote_log_copy_disable=True)
     assert told().endswith("not copied again as long as remote.log.copy.disable=true")
 

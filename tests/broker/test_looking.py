@@ -320,7 +320,7 @@ def test_what_waits_is_bounded(broker: Running, held: Held, monkeypatch: pytest.
         wait_until_asked(broker, held)
         refused = two.produce("t", raw)
         assert refused.error_code == ErrorCode.KAFKA_STORAGE_ERROR
-        assert "try again" in refused.error_message
+        assert "retry later" in refused.error_message
         broker.call(held.may.set)
         assert produced(one).base_offset == 0
         assert two.produce("t", raw).base_offset == SHORT_RECORDS + 1
@@ -345,7 +345,7 @@ def test_a_transaction_that_has_ended_meanwhile_takes_no_more(
     broker: Running, held: Held, ongoing: int, error: ErrorCode
 ) -> None:
     produce = broker.broker.parts.produce
-    produce._gate = ProduceGate(broker.partitions, Coordinator(ongoing))
+    produce._txn_check = ProduceGate(broker.partitions, Coordinator(ongoing))
     raw = batch(SHORT_RECORDS + 1, producer_id=1, producer_epoch=0, base_sequence=0, attributes=0x10)
     with Client(broker.address) as client:
         client.create("t", tierd_validate_records="full")

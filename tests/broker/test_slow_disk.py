@@ -117,7 +117,7 @@ def test_nobody_waits_for_the_disk_while_retention_is_at_work(broker: Running, d
         broker.run(broker.broker.housekeeping.flush([partition]))
         target = broker.call(partition.view).active_base
         works = {
-            WAYS[0]: broker.broker.housekeeping._retain,
+            WAYS[0]: broker.broker.housekeeping._apply_retention,
             WAYS[1]: lambda: broker.local.move_log_start(partition.id, target),
             WAYS[2]: lambda: broker.local.evict(partition.id, target),
         }

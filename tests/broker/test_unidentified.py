@@ -70,7 +70,7 @@ def test_all_of_it_is_read(tmp_path: Path, written: bytes) -> None:
         assert [(problem.kind, problem.where) for problem in found_wrong] == [
             (Kind.UNIDENTIFIED, one) for one in folders
         ]
-        assert all(problem.detail.startswith("only read") for problem in found_wrong)
+        assert all(problem.detail.startswith("read-only") for problem in found_wrong)
 
 
 def test_nothing_of_it_changes(tmp_path: Path, written: bytes) -> None:
@@ -141,7 +141,7 @@ def test_two_directories_that_claim_one_partition_are_not_served(tmp_path: Path,
         assert client.fetch("t", 0).error_code == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
         assert client.fetch("t", 0, 1).error_code == 0
         found = broker.call(lambda: problems(broker.partitions))
-        assert [problem.detail.split(":")[0] for problem in found] == ["not opened", "only read", "not opened"]
+        assert [problem.detail.split(":")[0] for problem in found] == ["not opened", "read-only", "not opened"]
 
 
 def test_an_empty_folder_is_left_alone(tmp_path: Path) -> None:

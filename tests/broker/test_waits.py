@@ -15,7 +15,7 @@ from tierd.broker.waits import LONG_S, Wait, Waits, stands_at
 from tierd.wire.api import ApiKey
 from tierd.wire.errors import ErrorCode
 
-SAID = "requests are not answered yet"
+SAID = "requests are slow to complete"
 
 
 def said(caplog: pytest.LogCaptureFixture) -> list[tuple[str, int, int]]:

@@ -1,4 +1,4 @@
-"""Topics that only the disk knows: what is told when they are adopted, and which can only be read."""
+"""Checks for adopting topics that exist in a data directory but not in the registry."""
 
 import logging
 from collections.abc import Container, Iterable, Iterator, Mapping
@@ -18,126 +18,141 @@ log = logging.getLogger(__name__)
 
 
 def say_what_is_missing(topic: str, logs: Mapping[int, Log]) -> None:
-    """Without a registry and without a bucket nobody knows whether the rest of an adopted topic lies somewhere."""
-    above = [f"{topic}-{number} from {one.local_start}" for number, one in sorted(logs.items()) if one.local_start]
+    """Log adopted partitions that start above offset 0: their older records may be in a bucket that is not
+    configured."""
+    above = [f"{topic}-{number} from {part.local_start}" for number, part in sorted(logs.items()) if part.local_start]
     if above:
         log.error(
-            "partitions begin above offset 0, and no registry says why: if what is below lies in a bucket, "
-            "stop, and start with --remote and the --state that belongs to this --data",
+            "partitions begin above offset 0 and are not in the registry; if the older records are in a bucket, "
+            "stop tierd and start with --remote and the --state that belongs to this --data",
             extra={"partitions": ", ".join(above)},
         )
 
 
 def refuse_copies(rows: Mapping[str, TopicRow], found: Mapping[str, Mapping[int, Log]]) -> None:
-    """Raises StartRefused when a directory that was *found* has the id of a topic of another name: somebody has copied
-    or renamed it, and two logs must not go to one place in the bucket."""
+    """Raise StartRefused if a directory has the topic id of a topic with another name.
+
+    Such a directory was copied or renamed, and two logs must not be uploaded to the same keys in the bucket.
+    """
     names = {row.id: name for name, row in rows.items()}
     for topic, logs in found.items():
-        for logged in logs.values():
-            other = names.setdefault(logged.topic_id, topic)
+        for local_log in logs.values():
+            other = names.setdefault(local_log.topic_id, topic)
             if other != topic:
                 raise StartRefused(
-                    f"{logged.directory} has the id of topic {other} ({logged.topic_id}): it is a copy, or "
-                    "was renamed: move it out of the data directory, or give it its own name back"
+                    f"{local_log.directory} has the id of topic {other} ({local_log.topic_id}), so it was copied or "
+                    "renamed; move it out of the data directory, or restore its original name"
                 )
 
 
 def listed(directory: LogDirectory, file: str) -> frozenset[TopicPartition]:
-    """The partitions that checkpoint *file* of the directory lists."""
+    """Return the partitions that the directory's checkpoint *file* lists."""
     try:
         return frozenset(read_checkpoint(directory.path / file) or ())
     except CorruptFile:
-        return frozenset()  # The directory has reported it.
+        return frozenset()  # Already reported when the directory was opened.
 
 
-def refuse_strangers(registry: Registry, homes: Homes, found: Mapping[str, Mapping[int, Log]]) -> None:
-    """Raises StartRefused when somebody has copied a partition directory under another number of its topic: the topic
-    would have more partitions for good, and each key another one of them.
+def refuse_strangers(registry: Registry, data_dirs: Homes, found: Mapping[str, Mapping[int, Log]]) -> None:
+    """Raise StartRefused if a partition directory was copied to another partition number of the same topic.
 
-    All of a topic's partitions have its id. What tells is where nobody knows a directory: the registry has no place of
-    it, and of a topic that is adopted now its data directory's recovery points do not list it. Such a one is refused
-    when it has the records of one that is known, or leaves a hole behind the numbers of a topic that was made here.
-    Other strangers may have come from another broker of a Kafka cluster, where holes are usual.
+    Adopting the copy would permanently raise the partition count and change the partition of every key. The topic id
+    cannot reveal a copy, so this examines unregistered directories: those without a placement in the registry or, for a
+    topic that is being adopted, without an entry in the recovery point checkpoint. One is rejected if it has the same
+    records as a registered partition, or if it leaves a hole in the partition numbers of a topic that tierd created.
+    Others may come from another broker of a Kafka cluster, where holes are normal.
     """
     rows = {row.name: row for row in registry.topics()}
-    placed = registry.placements()
-    points = {home.path: listed(home.directory, RECOVERY_POINT_CHECKPOINT) for home in homes if home.directory}
+    placements = registry.placements()
+    checkpointed = {
+        data_dir.path: listed(data_dir.directory, RECOVERY_POINT_CHECKPOINT)
+        for data_dir in data_dirs
+        if data_dir.directory
+    }
     for topic, logs in found.items():
         row = rows.get(topic)
         known: dict[int, Log] = {}
-        strangers: dict[int, Log] = {}
-        for number, one in logs.items():
-            at_home = one.name in points[homes.of(one).path] if row is None else PartitionId(row.id, number) in placed
-            (known if at_home else strangers)[number] = one
-        if not strangers:
+        unregistered: dict[int, Log] = {}
+        for number, partition_log in logs.items():
+            registered = (
+                partition_log.name in checkpointed[data_dirs.of(partition_log).path]
+                if row is None
+                else PartitionId(row.id, number) in placements
+            )
+            (known if registered else unregistered)[number] = partition_log
+        if not unregistered:
             continue
-        originals = _Originals(known.values())
-        hole = _hole(row, logs) if row is not None and not homes.offline else None
-        for number, one in sorted(strangers.items()):
-            if (other := originals.of(one)) is not None:
-                _refuse(homes, one, f"the records of {other.directory}")
+        originals = _CopyDetector(known.values())
+        hole = _first_missing_number(row, logs) if row is not None and not data_dirs.offline else None
+        for number, partition_log in sorted(unregistered.items()):
+            if (other := originals.find_original(partition_log)) is not None:
+                _refuse(data_dirs, partition_log, f"the same records as {other.directory}")
             if hole is not None and number > hole:
-                _refuse(homes, one, f"a number that leaves out {topic}-{hole}, and the registry does not know it")
+                _refuse(
+                    data_dirs, partition_log, f"a partition number that skips {topic}-{hole} and is not in the registry"
+                )
 
 
-def _hole(row: TopicRow, logs: Mapping[int, Log]) -> int | None:
-    """The first number behind those of a topic made here that no directory has; None when none is behind them, as in
-    a topic whose making was cut off."""
+def _first_missing_number(row: TopicRow, logs: Mapping[int, Log]) -> int | None:
+    """Return the first number from the registered partition count onward that has no directory; None if adopted."""
     return None if row.adopted else next((n for n in range(row.partitions, max(logs) + 2) if n not in logs), None)
 
 
-def _refuse(homes: Homes, stranger: Log, why: str) -> None:
-    directory = homes.of(stranger).directory
+def _refuse(data_dirs: Homes, candidate: Log, reason: str) -> None:
+    directory = data_dirs.of(candidate).directory
     assert directory is not None
-    directory.logs.pop(stranger.name).close()  # nor is it known for the checkpoints that this start's end writes
+    directory.logs.pop(candidate.name).close()  # Keep it out of the checkpoints written at shutdown.
     raise StartRefused(
-        f"{stranger.directory} has {why}: if it is a copy, move it out of the data directory; if not, start with the"
-        " --state that knows it"
+        f"{candidate.directory} has {reason}; if it is a copy, move it out of the data directory, otherwise start with "
+        "the --state that belongs to it"
     )
 
 
-class _Originals:
-    """Logs that a copy may be of: all segments that both have begin with the same batch, whose CRC, times and
-    producer's sequence do not come twice, and there is at least one."""
+class _CopyDetector:
+    """Finds the log that a directory was copied from: the logs share at least one segment, and every shared segment
+    starts with the same batch header, whose CRC, timestamps and producer sequence do not repeat by chance."""
 
     def __init__(self, logs: Iterable[Log]) -> None:
-        self._logs = [(one, _heads(one.directory)) for one in logs]
-        self._by_head = {head: one for one in self._logs for head in one[1].items()}
+        self._logs = [(entry, _first_headers(entry.directory)) for entry in logs]
+        self._by_header = {head: entry for entry in self._logs for head in entry[1].items()}
 
-    def of(self, stranger: Log) -> Log | None:
-        mine = _heads(stranger.directory)
-        for head in mine.items():
-            if head in self._by_head:
-                other, theirs = self._by_head[head]
-                if all(mine[base] == theirs[base] for base in mine.keys() & theirs.keys()):
+    def find_original(self, candidate: Log) -> Log | None:
+        headers = _first_headers(candidate.directory)
+        for header in headers.items():
+            if header in self._by_header:
+                other, other_headers = self._by_header[header]
+                if all(headers[base] == other_headers[base] for base in headers.keys() & other_headers.keys()):
                     return other
         return None
 
 
-def _heads(directory: Path) -> dict[int, bytes]:
-    """The first batch's header in each segment that is not empty, by base offset."""
-    heads = {}
+def _first_headers(directory: Path) -> dict[int, bytes]:
+    """Return the first batch header of each non-empty segment, by base offset."""
+    headers = {}
     for path in directory.iterdir():
         name = parse_segment_file(path.name)
         if name is not None and (name.suffix, name.mark) == (Suffix.LOG, Mark.NONE):
             with path.open("rb") as file:
-                heads[name.offset] = file.read(HEADER_BYTES)
-    return {base: head for base, head in heads.items() if head}
+                headers[name.offset] = file.read(HEADER_BYTES)
+    return {base: header for base, header in headers.items() if header}
 
 
 def without_id(
     directories: Iterable[LogDirectory], known: Container[str], now_ms: int
 ) -> Iterator[tuple[TopicRow, dict[int, Log]]]:
-    """Topics of which nobody knows the id, as the registry would have them, with their logs.
+    """Yield a registry row and the logs of each topic that has no topic id.
 
-    Left out are those that have the name of a topic that is *known*, and partitions that are in two directories.
+    Topics whose name is *known*, and partitions that exist in two data directories, are skipped.
     """
     found: dict[str, dict[int, list[Log]]] = {}
     for directory in directories:
-        for name, logged in directory.read_only.items():
-            found.setdefault(name.topic, {}).setdefault(name.partition, []).append(logged)
+        for name, local_log in directory.read_only.items():
+            found.setdefault(name.topic, {}).setdefault(name.partition, []).append(local_log)
     for topic, numbers in sorted(found.items()):
-        logs = {number: claims[0] for number, claims in sorted(numbers.items()) if len(claims) == 1}
+        logs = {number: copies[0] for number, copies in sorted(numbers.items()) if len(copies) == 1}
         if logs and topic not in known:
-            stand_in = next(iter(logs.values())).topic_id
-            yield TopicRow(id=stand_in, name=topic, partitions=max(numbers) + 1, created_ms=now_ms, adopted=True), logs
+            placeholder_id = next(iter(logs.values())).topic_id
+            yield (
+                TopicRow(id=placeholder_id, name=topic, partitions=max(numbers) + 1, created_ms=now_ms, adopted=True),
+                logs,
+            )

@@ -1,4 +1,4 @@
-"""ApiVersions: what is served."""
+"""The ApiVersions response: supported API versions and features."""
 
 from typing import Final
 
@@ -6,19 +6,19 @@ from tierd.wire.api import API
 from tierd.wire.errors import ErrorCode
 
 TRANSACTION_VERSION: Final = 2
-"""KIP-890: every end of a transaction raises the epoch, Produce adds partitions. Clients use it only when it is
-finalized here; those that do not know it go on with the older protocol."""
+"""KIP-890: every commit or abort bumps the producer epoch, and Produce adds partitions to the transaction. Clients use
+it only if it is finalized; older clients keep using the previous protocol."""
 GROUP_VERSION: Final = 1
-"""KIP-848: groups of the consumer protocol."""
+"""KIP-848: the consumer group protocol."""
 FEATURES: Final = {"group.version": GROUP_VERSION, "transaction.version": TRANSACTION_VERSION}
 _FEATURES_EPOCH: Final = 2
-"""Raise it with every change of the features: clients take the newest."""
+"""Increase this whenever the features change: clients use the highest epoch."""
 _ZERO_MINIMUM_FROM: Final = 4
-"""Clients of older versions of this API take a feature with a minimum of 0 for an error; Kafka leaves it out."""
+"""Clients of older ApiVersions versions reject a feature with minimum version 0, so Kafka omits it for them."""
 
 
 def api_versions(version: int, error: ErrorCode = ErrorCode.NONE) -> dict[str, object]:
-    """The answer's fields; no other feature, so that no client expects more than the table says."""
+    """Return the response fields. No other feature is advertised, so clients rely on the API table alone."""
     supported = [{"name": name, "min_version": 0, "max_version": level} for name, level in FEATURES.items()]
     return {
         "error_code": error,

@@ -1,7 +1,6 @@
-"""Which handler serves which API, but for those that `dispatch.py` keeps to itself: Produce, Fetch and ApiVersions.
+"""Builds the table that maps API keys to handlers. The dispatcher routes Produce, Fetch and ApiVersions itself.
 
-Groups and transactions have a `table` each beside their handlers: groups/handlers.py, groups/consumer/handlers.py,
-groups/admin.py and transactions/handlers.py. What is served in which versions says `tierd/wire/api.py`.
+The group and transaction handlers provide their own tables. `tierd.wire.api` lists the supported versions.
 """
 
 from collections.abc import Callable
@@ -49,46 +48,46 @@ from tierd.wire.header import RequestHeader
 _Handlers = dict[ApiKey, ControlHandler]
 
 
-def handlers(parts: Parts, cluster_id: str, advertised: Advertised) -> _Handlers:
-    """*advertised*: the address that clients of a listener are told."""
-    every = {
-        **_of_topics(parts, advertised),
-        **_of_records(parts),
-        **_of_the_node(parts, cluster_id, advertised),
-        **_of_groups(parts, advertised),
-        **_of_transactions(parts),
-        **UserApis(parts.users).table(),
-        **AclApis(parts.authorizer).table(),
-        **QuotaApis(parts.quotas).table(),
+def handlers(components: Parts, cluster_id: str, advertised: Advertised) -> _Handlers:
+    """Return all handlers, wrapped with the quota, read-only, ACL and audit checks that are configured."""
+    table = {
+        **_topic_handlers(components, advertised),
+        **_record_handlers(components),
+        **_cluster_handlers(components, cluster_id, advertised),
+        **_group_handlers(components, advertised),
+        **_transaction_handlers(components),
+        **UserApis(components.users).table(),
+        **AclApis(components.authorizer).table(),
+        **QuotaApis(components.quotas).table(),
     }
-    every |= Mutations(parts.quotas, parts.partitions, parts.settings.num_partitions).counted(every)
-    if parts.settings.mode != OWN:
-        every = only_read(every, guards(parts))
-    if parts.authorizer is not None:
-        every = guarded(every, guards(parts), parts.authorizer)
-    every = OffsetsById(parts.partitions).before(every)
-    return every if parts.audit is None else audited(every, parts.audit, parts.partitions)
+    table |= Mutations(components.quotas, components.partitions, components.settings.num_partitions).counted(table)
+    if components.settings.mode != OWN:
+        table = only_read(table, guards(components))
+    if components.authorizer is not None:
+        table = guarded(table, guards(components), components.authorizer)
+    table = OffsetsById(components.partitions).before(table)
+    return table if components.audit is None else audited(table, components.audit, components.partitions)
 
 
-def guards(parts: Parts) -> dict[ApiKey, Guard]:
-    """What is asked before each API, where clients are held to rules."""
-    topics = TopicGuards(parts.partitions, auto_create=parts.settings.auto_create_topics)
+def guards(components: Parts) -> dict[ApiKey, Guard]:
+    """Return the authorization check of each API."""
+    topics = TopicGuards(components.partitions, auto_create=components.settings.auto_create_topics)
     return {
         **topics.table(),
         **guard_cluster.table(),
         **guard_groups.table(),
-        **TransactionGuards(parts.partitions).table(),
+        **TransactionGuards(components.partitions).table(),
     }
 
 
-def _of_topics(parts: Parts, advertised: Advertised) -> _Handlers:
-    settings, topics, partitions = parts.settings, parts.topics, parts.partitions
+def _topic_handlers(components: Parts, advertised: Advertised) -> _Handlers:
+    settings, topics, partitions = components.settings, components.topics, components.partitions
     alter = AlterConfigs(topics, partitions)
     return {
         ApiKey.CREATE_TOPICS: CreateTopics(
             topics, partitions, node_id=settings.node_id, default_partitions=settings.num_partitions
         ),
-        ApiKey.DELETE_TOPICS: DeleteTopics(topics, partitions, deleted=parts.coordinator.forget_topic),
+        ApiKey.DELETE_TOPICS: DeleteTopics(topics, partitions, deleted=components.coordinator.forget_topic),
         ApiKey.CREATE_PARTITIONS: CreatePartitions(topics, node_id=settings.node_id),
         ApiKey.DESCRIBE_CONFIGS: DescribeConfigs(partitions, settings, advertised),
         ApiKey.ALTER_CONFIGS: alter,
@@ -96,20 +95,20 @@ def _of_topics(parts: Parts, advertised: Advertised) -> _Handlers:
     }
 
 
-def _of_records(parts: Parts) -> _Handlers:
+def _record_handlers(components: Parts) -> _Handlers:
     return {
-        ApiKey.LIST_OFFSETS: ListOffsets(parts.partitions, parts.tier, parts.lookup_threads),
-        ApiKey.DELETE_RECORDS: parts.delete_records,
-        ApiKey.DESCRIBE_PRODUCERS: DescribeProducers(parts.partitions),
-        ApiKey.OFFSET_FOR_LEADER_EPOCH: OffsetForLeaderEpoch(parts.partitions),
+        ApiKey.LIST_OFFSETS: ListOffsets(components.partitions, components.tier, components.lookup_threads),
+        ApiKey.DELETE_RECORDS: components.delete_records,
+        ApiKey.DESCRIBE_PRODUCERS: DescribeProducers(components.partitions),
+        ApiKey.OFFSET_FOR_LEADER_EPOCH: OffsetForLeaderEpoch(components.partitions),
     }
 
 
-def _of_the_node(parts: Parts, cluster_id: str, advertised: Advertised) -> _Handlers:
-    settings, partitions, moves = parts.settings, parts.partitions, parts.moves
+def _cluster_handlers(components: Parts, cluster_id: str, advertised: Advertised) -> _Handlers:
+    settings, partitions, moves = components.settings, components.partitions, components.moves
     node_id = settings.node_id
     metadata = Metadata(
-        parts.topics,
+        components.topics,
         partitions,
         node_id=node_id,
         cluster_id=cluster_id,
@@ -131,38 +130,42 @@ def _of_the_node(parts: Parts, cluster_id: str, advertised: Advertised) -> _Hand
     }
 
 
-def _of_groups(parts: Parts, advertised: Advertised) -> _Handlers:
-    coordinator, topic_ids = parts.coordinator, parts.topic_ids
-    node = OneNode(parts.settings.node_id, advertised)
+def _group_handlers(components: Parts, advertised: Advertised) -> _Handlers:
+    coordinator, topic_ids = components.coordinator, components.topic_ids
+    node = OneNode(components.settings.node_id, advertised)
     table = {
         **GroupHandlers(
             coordinator,
             topic_ids,
             node,
-            verifier=parts.transactions,
-            mixed=MixedGroups(coordinator, parts.consumer_groups, topic_ids),
-            sees=_sees(parts),
+            verifier=components.transactions,
+            mixed=MixedGroups(coordinator, components.consumer_groups, topic_ids),
+            sees=_topic_visibility(components),
         ).table(),
-        **ConsumerHandlers(coordinator, parts.consumer_groups, topic_ids, sees=_sees(parts)).table(),
+        **ConsumerHandlers(
+            coordinator, components.consumer_groups, topic_ids, sees=_topic_visibility(components)
+        ).table(),
         **GroupAdmin(coordinator, topic_ids).table(),
     }
-    return {**once_settled(table, parts.offsets)}
+    return {**once_settled(table, components.offsets)}
 
 
-def _sees(parts: Parts) -> Callable[[RequestHeader], Callable[[str], bool]]:
-    """Which topics the sender of a request may be shown when nobody has named them."""
-    authorizer = parts.authorizer
+def _topic_visibility(components: Parts) -> Callable[[RequestHeader], Callable[[str], bool]]:
+    """Return a factory for the filter that limits a topic listing to what the request's principal may describe."""
+    authorizer = components.authorizer
     if authorizer is None:
         return lambda header: lambda topic: True
 
-    def of(header: RequestHeader) -> Callable[[str], bool]:
+    def filter_for(header: RequestHeader) -> Callable[[str], bool]:
         rights = authorizer.rights(header.session)
         return lambda topic: rights.may(Operation.DESCRIBE, Kind.TOPIC, topic)
 
-    return of
+    return filter_for
 
 
-def _of_transactions(parts: Parts) -> _Handlers:
-    ids = parts.producer_ids
-    own = TransactionHandlers(parts.transactions, parts.topic_ids, ids.next_id, parts.offsets.ensure, ids.ready)
-    return {**own.table(), ApiKey.WRITE_TXN_MARKERS: WriteTxnMarkers(parts.markers)}
+def _transaction_handlers(components: Parts) -> _Handlers:
+    ids = components.producer_ids
+    txn_handlers = TransactionHandlers(
+        components.transactions, components.topic_ids, ids.next_id, components.offsets.ensure, ids.ready
+    )
+    return {**txn_handlers.table(), ApiKey.WRITE_TXN_MARKERS: WriteTxnMarkers(components.markers)}

@@ -1,7 +1,7 @@
-"""Topics of a bucket that is only read, served as its other side shows them. Loop thread only.
+"""Serves the topics that the tierer finds in a read-only bucket (archive mode). Event loop thread only.
 
-Nothing of them is in registry or data directories: each partition is a log without files (`storage/remote_only.py`),
-which is replaced when the bucket has more of it; beside a Kafka broker `watched` makes other logs of them.
+These topics are in neither the registry nor a data directory. Each partition is a remote-only log without files, which
+is replaced when its remote state changes. Watch mode reuses this module with a different log factory.
 """
 
 import logging
@@ -24,40 +24,40 @@ log = logging.getLogger(__name__)
 
 
 MakeLog = Callable[[ArchivedTopic, int, TopicSettings], Log]
-"""For the partition of that number, also when something of it has changed."""
+"""Returns the log for a partition number. Called again whenever the partition changes."""
 
 
 class Archived:
-    """See the module."""
+    """Keeps the served topics in step with the topics in the bucket."""
 
     def __init__(self, partitions: Partitions, make_log: MakeLog) -> None:
         self._partitions = partitions
         self._make_log = make_log
-        self._shown: dict[Uuid, ArchivedTopic] = {}
+        self._served: dict[Uuid, ArchivedTopic] = {}
 
     def show(self, topics: Iterable[ArchivedTopic], gone: Iterable[Uuid]) -> None:
-        """*topics* are new or others than before; those with the ids *gone* are no more."""
+        """Add or update *topics*, and remove the topics whose ids are in *gone*."""
         topics = tuple(topics)
         for topic_id in gone:
-            self._hide(topic_id)
-        for topic in topics:  # before others take their names
-            known = self._shown.get(topic.topic_id)
-            if known is not None and _must_open_anew(known, topic):
-                self._hide(topic.topic_id)
+            self._remove(topic_id)
+        for topic in topics:  # Close renamed topics first, because other topics may take their names.
+            known = self._served.get(topic.topic_id)
+            if known is not None and _must_reopen(known, topic):
+                self._remove(topic.topic_id)
         for topic in topics:
             served = self._partitions.topic_by_id(topic.topic_id)
             if served is None:
                 self._open(topic)
             else:
-                self._renew(served, topic)
-            self._shown[topic.topic_id] = topic
+                self._update(served, topic)
+            self._served[topic.topic_id] = topic
 
-    def _hide(self, topic_id: Uuid) -> None:
-        self._shown.pop(topic_id, None)
+    def _remove(self, topic_id: Uuid) -> None:
+        self._served.pop(topic_id, None)
         served = self._partitions.topic_by_id(topic_id)
         if served is not None:
-            log.info("topic is not served any more", extra={"topic": served.name, "topic_id": str(topic_id)})
-            self._partitions.withdraw(served)  # no directory is to be renamed
+            log.info("topic is no longer served", extra={"topic": served.name, "topic_id": str(topic_id)})
+            self._partitions.withdraw(served)  # There are no directories to remove.
             for partition in served.partitions.values():
                 partition.log.close()
 
@@ -67,69 +67,69 @@ class Archived:
             name=topic.name,
             partitions=len(topic.partitions),
             created_ms=topic.created_ms,
-            config=self._checked(topic),
+            config=self._validated_config(topic),
             adopted=True,
         )
         settings = self._partitions.defaults.resolve(row.name, row.config, adopted=True)
         logs = {number: self._make_log(topic, number, settings) for number in range(len(topic.partitions))}
         served = self._partitions.open_topic(row, logs, read_only=True)
         for number, partition in served.partitions.items():
-            _set(partition, topic.partitions[number])
-        facts = {"topic": topic.name, "topic_id": str(topic.topic_id), "partitions": len(topic.partitions)}
-        log.info("topic is served from the bucket", extra=facts)
+            _apply_remote_state(partition, topic.partitions[number])
+        fields = {"topic": topic.name, "topic_id": str(topic.topic_id), "partitions": len(topic.partitions)}
+        log.info("serving topic from the bucket", extra=fields)
 
-    def _checked(self, topic: ArchivedTopic) -> Mapping[str, str]:
+    def _validated_config(self, topic: ArchivedTopic) -> Mapping[str, str]:
         try:
             return self._partitions.defaults.check(topic.name, topic.config, adopted=True)
         except TopicConfigError as error:
-            log.error("a topic's settings are not right, none counts", extra={"topic": topic.name, "why": str(error)})
+            log.error("ignoring invalid topic configuration", extra={"topic": topic.name, "why": str(error)})
             return {}
 
-    def _renew(self, served: Topic, topic: ArchivedTopic) -> None:
-        known = self._shown[topic.topic_id]
+    def _update(self, served: Topic, topic: ArchivedTopic) -> None:
+        known = self._served[topic.topic_id]
         if known.config != topic.config:
-            self._partitions.configure(served, self._checked(topic), None)
+            self._partitions.configure(served, self._validated_config(topic), None)
         before = known.partitions
-        for number, one in enumerate(topic.partitions):
-            if number < len(before) and before[number] == one:
+        for number, archived_partition in enumerate(topic.partitions):
+            if number < len(before) and before[number] == archived_partition:
                 continue
-            logged = self._make_log(topic, number, served.settings)
+            local_log = self._make_log(topic, number, served.settings)
             partition = served.partitions.get(number)
             if partition is None:
-                partition = self._partitions.take(served, number, logged)
-            partition.log = logged
-            _set(partition, one)
+                partition = self._partitions.take(served, number, local_log)
+            partition.log = local_log
+            _apply_remote_state(partition, archived_partition)
             partition.wake()
         if len(topic.partitions) > served.row.partitions:
             served.row = replace(served.row, partitions=len(topic.partitions))
         self._partitions.generation += 1
 
 
-def logs_without_files(home: LogDirectory) -> MakeLog:
-    """*home* is the data directory of the broker's own topics."""
+def logs_without_files(data_dir: LogDirectory) -> MakeLog:
+    """Return a factory of remote-only logs. *data_dir* is the data directory of the internal topics."""
 
     def make(topic: ArchivedTopic, number: int, settings: TopicSettings) -> Log:
-        one = topic.partitions[number]
+        archived_partition = topic.partitions[number]
         return remote_only(
-            home.context,
-            home.path,
+            data_dir.context,
+            data_dir.path,
             TopicPartition(topic.name, number),
             topic.topic_id,
             settings,
-            log_start=one.log_start,
-            local_start=one.readable_to,
-            log_end=one.log_end,
-            last_stable=one.last_stable,
-            epochs=[EpochEntry(entry.epoch, entry.start) for entry in one.epochs],
+            log_start=archived_partition.log_start,
+            local_start=archived_partition.readable_to,
+            log_end=archived_partition.log_end,
+            last_stable=archived_partition.last_stable,
+            epochs=[EpochEntry(entry.epoch, entry.start) for entry in archived_partition.epochs],
         )
 
     return make
 
 
-def _must_open_anew(known: ArchivedTopic, now: ArchivedTopic) -> bool:
-    """Its name stays as it is while it is open, and no partition goes alone."""
+def _must_reopen(known: ArchivedTopic, now: ArchivedTopic) -> bool:
+    """An open topic cannot be renamed or lose partitions."""
     return known.name != now.name or len(known.partitions) > len(now.partitions)
 
 
-def _set(partition: Partition, shown: ArchivedPartition) -> None:
-    partition.archived, partition.remote = True, shown.remote
+def _apply_remote_state(partition: Partition, state: ArchivedPartition) -> None:
+    partition.archived, partition.remote = True, state.remote

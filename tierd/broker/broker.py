@@ -1,4 +1,4 @@
-"""The broker's life: what listens, what runs beside it, and in which order all of it ends."""
+"""Broker lifecycle: starts the listeners and background tasks, and shuts them down in order."""
 
 import asyncio
 from pathlib import Path
@@ -23,13 +23,13 @@ from tierd.config.model import Settings
 STOP_GRACE_S = 5.0
 
 
-class _Runs(Protocol):
+class _Service(Protocol):
     async def run(self) -> None:
-        """Until it is told to stop; an error ends the daemon."""
+        """Run until stopped. An exception terminates the daemon."""
 
 
 class Broker:
-    """Built once its partitions have begun; `start` listens, `stop` ends it. Loop thread only."""
+    """The Kafka broker. Create it after `PartitionManager.begin`. Event loop thread only."""
 
     def __init__(
         self,
@@ -44,8 +44,8 @@ class Broker:
         looker: Looker | None = None,
         files: FilesTier | None = None,
     ) -> None:
-        """Without a *worker* nothing is compacted, without a *looker* large batches are looked at in a thread.
-        *files*: where what consumer groups have committed, and access rules, are kept, too."""
+        """Without a *worker*, nothing is compacted. Without a *looker*, large batches are validated in a thread.
+        *files* stores backups of group offsets, ACLs and quotas in the bucket."""
         parts = self.parts = Parts(
             settings, registry, partitions, tier, clock, worker=worker, looker=looker, files=files
         )
@@ -54,8 +54,8 @@ class Broker:
         self.topics, self.moves, self.housekeeping = parts.topics, parts.moves, parts.housekeeping
         self.listeners = Listeners(settings, parts.users, clock, parts.counters, parts.audit)
         self.housekeeping_task: asyncio.Task[None] | None = None
-        """Ends only when the broker stops, or with an error that must end the daemon."""
-        self._beside: dict[_Runs, asyncio.Task[None]] = {}
+        """Ends when the broker stops, or with an error that must terminate the daemon."""
+        self._background: dict[_Service, asyncio.Task[None]] = {}
         control = handlers(parts, cluster_id, self.listeners.advertised)
         self.server = Server(
             Throttle(
@@ -74,58 +74,58 @@ class Broker:
         parts.users.removed = self.server.drop
 
     async def start(self) -> tuple[str, int]:
-        """Listen; give the real address of the first listener. Raises StartRefused when one is taken."""
+        """Start serving and return the bound address of the first listener. Raise StartRefused if one is in use."""
         parts = self.parts
         await self.topics.resume()
         address = self.listeners.open(self.server)
         self.housekeeping_task = asyncio.create_task(self.housekeeping.run())
         self.partitions.outages.watch(asyncio.get_running_loop().call_soon_threadsafe, self._directory_failed)
         await self.moves.resume()
-        for runs in (self.moves, parts.transactions, parts.expiry, *parts.exports, parts.cleaning):
-            if runs is not None:
-                self._run_beside(runs)
+        for service in (self.moves, parts.transactions, parts.expiry, *parts.exports, parts.cleaning):
+            if service is not None:
+                self._spawn(service)
         return address
 
     def reconfigure(self, settings: Settings) -> None:
-        """What `config.reload` calls live counts from now on; all else in *settings* is as it was."""
+        """Apply the reloadable settings (see `config.reload`). The caller leaves all other settings unchanged."""
         self.settings = settings
         self.parts.slow_disks.limit(settings.disk_slow_bytes)
 
-    def _run_beside(self, runs: _Runs) -> None:
-        task = self._beside[runs] = asyncio.create_task(runs.run())
-        task.add_done_callback(self._beside_ended)
+    def _spawn(self, service: _Service) -> None:
+        task = self._background[service] = asyncio.create_task(service.run())
+        task.add_done_callback(self._on_service_exit)
 
-    async def _ended(self, runs: _Runs) -> None:
-        """Wait until what was told to stop has done so; its error, if any, was heard."""
-        if runs in self._beside:
-            await asyncio.wait({self._beside[runs]})
+    async def _join(self, service: _Service) -> None:
+        """Wait for a stopped background task to exit. Its done callback has already reported any error."""
+        if service in self._background:
+            await asyncio.wait({self._background[service]})
 
     def _read_failed(self, error: ReadFailed) -> None:
-        for home in self.partitions.homes:
-            if home.directory is not None and Path(error.filename).is_relative_to(home.path):
-                home.directory.health.note(error)
+        for data_dir in self.partitions.homes:
+            if data_dir.directory is not None and Path(error.filename).is_relative_to(data_dir.path):
+                data_dir.directory.health.note(error)
 
-    def _directory_failed(self, home: Home) -> None:
-        self.partitions.take_offline(home)
+    def _directory_failed(self, data_dir: Home) -> None:
+        self.partitions.take_offline(data_dir)
         if not self.partitions.directories:
             self.housekeeping.fail(NoDirectoryLeft(self.partitions.homes.offline))
 
-    def _beside_ended(self, task: "asyncio.Task[None]") -> None:
+    def _on_service_exit(self, task: "asyncio.Task[None]") -> None:
         error = None if task.cancelled() else task.exception()
         if error is not None:
             self.housekeeping.fail(error)
 
     async def stop(self, *, quick: bool = False) -> None:
-        """Answer what is in work (not when *quick*), close all connections, end housekeeping. Logs stay open."""
+        """Finish in-flight requests (unless *quick*), close connections and stop background work. Logs stay open."""
         parts = self.parts
         parts.fetch.stop()
         self.listeners.close()
         await self.server.stop(0 if quick else STOP_GRACE_S)
         parts.expiry.stop()
-        await self._ended(parts.expiry)
+        await self._join(parts.expiry)
         await self._stop_exports()
-        await parts.transactions.close()  # What is decided and not ended yet is ended by the next start.
-        await self._ended(parts.transactions)
+        await parts.transactions.close()  # The next startup completes transactions that are decided but not finished.
+        await self._join(parts.transactions)
         parts.consumer_groups.close()
         parts.coordinator.close()
         await parts.behind.close()
@@ -151,23 +151,23 @@ class Broker:
         parts.lookup_threads.shutdown(wait=False, cancel_futures=True)
 
     async def _stop_exports(self) -> None:
-        """Whether a file on its way to the bucket arrives does not matter: nobody waits for a silent one."""
+        """Cancel backups in flight, so that an unresponsive bucket cannot delay shutdown."""
         for export in self.parts.exports:
-            if export in self._beside:
-                self._beside[export].cancel()
-                await self._ended(export)
+            if export in self._background:
+                self._background[export].cancel()
+                await self._join(export)
 
     async def stop_moves(self) -> None:
-        """Moves under way begin anew at the next start."""
+        """Stop the log directory moves. Unfinished ones restart at the next startup."""
         self.moves.stop()
-        await self._ended(self.moves)
+        await self._join(self.moves)
 
     async def stop_cleaning(self) -> None:
-        """What is being cleaned is given up; what was cleaned stays."""
+        """Abort the compaction in progress. Segments that were already swapped in are kept."""
         if self.parts.cleaning is not None:
             self.parts.cleaning.stop()
-            await self._ended(self.parts.cleaning)
+            await self._join(self.parts.cleaning)
 
     async def status(self) -> dict[str, object]:
-        """The document of `tierd status`."""
+        """Return the document that `tierd status` displays."""
         return await status(self.partitions, self.tier)

@@ -1,6 +1,6 @@
-"""Topics change one after the other, whoever asks for it: in the registry first, by threads, then here.
+"""Serializes topic changes. Each change is written to the registry in a thread and then applied in memory.
 
-Clients make, grow, delete and configure them; the bucket tells of settings and deletions that the registry has missed.
+Changes come from admin clients, and from the tierer when the bucket has settings or deletions that the registry lacks.
 """
 
 import asyncio
@@ -19,44 +19,44 @@ _T = TypeVar("_T")
 
 
 class Changes:
-    """Loop thread only."""
+    """Event loop thread only."""
 
     def __init__(self) -> None:
         self.turn = asyncio.Lock()
-        """Held for a change, from what it is decided on to what it comes to; in the order in which it was asked for."""
+        """Held from the validation of a change until it is applied. Waiters acquire it in FIFO order."""
         self._threads = ThreadPoolExecutor(_THREADS, "topics")
-        self._ongoing = Ongoing()
+        self._tasks = Ongoing()
         self._closed = False
 
     async def in_thread(self, work: Callable[..., _T], *args: object) -> _T:
         return await asyncio.get_running_loop().run_in_executor(self._threads, work, *args)
 
     async def whole(self, work: Coroutine[Any, Any, _T]) -> _T:
-        """Run it and wait; who is cancelled in the wait leaves it running."""
-        return await self._ongoing.whole(work)
+        """Run *work* and return its result. Cancelling the caller does not cancel the work."""
+        return await self._tasks.whole(work)
 
     def begin(self, event: str, work: Coroutine[Any, Any, None]) -> None:
-        """Run it; nobody waits. What the disk has no room for is logged as *event*: who told it tells it again at the
-        next start, and so is what comes after `close`."""
+        """Run *work* in the background. If it hits a disk error, or the queue is closed, log *event* and drop the
+        change: the tierer reports it again at the next startup."""
         if self._closed:
             work.close()
-            log.info("%s: not any more", event)
+            log.info("%s: skipped during shutdown", event)
         else:
-            self._ongoing.begin(_logged(event, work))
+            self._tasks.begin(_log_disk_errors(event, work))
 
     async def settle(self) -> None:
-        """Wait for all that is under way."""
-        await self._ongoing.settle()
+        """Wait for all changes in progress."""
+        await self._tasks.settle()
 
     async def close(self) -> None:
-        """Finish what is under way; nothing begins any more."""
+        """Wait for the changes in progress and reject new ones."""
         self._closed = True
-        await self._ongoing.settle()
+        await self._tasks.settle()
         self._threads.shutdown()
 
 
-async def _logged(event: str, work: Coroutine[Any, Any, None]) -> None:
+async def _log_disk_errors(event: str, work: Coroutine[Any, Any, None]) -> None:
     try:
         await work
     except (DiskFull, OSError) as error:
-        log.error("%s: not noted", event, extra={"why": str(error)})
+        log.error("%s: cannot update the registry", event, extra={"why": str(error)})

@@ -1,7 +1,7 @@
-"""Compaction: which partition is cleaned next, and taking in what the worker makes of it. The dirtiest comes first.
+"""Log compaction: picks the dirtiest partition, has the worker process clean it, and swaps in the result.
 
-The worker writes files beside the log; here, on the loop, they take the place of the old ones. While a partition is
-cleaned the tierer copies nothing of it: it is told before, and waited for.
+The worker writes `.cleaned` files next to the segments; they replace the originals on the event loop. Before a
+partition is cleaned, the tierer is told to suspend its uploads, and the upload in progress is awaited.
 """
 
 import asyncio
@@ -27,28 +27,27 @@ log = logging.getLogger(__name__)
 
 _Result = TypeVar("_Result")
 
-_A_TURN = 100
-"""Partitions looked at before the loop serves others again."""
-_HOLD_S = 30.0
-"""A copy under way is waited for so long; then another partition has its turn."""
-_REST_MS = 300_000
-"""So long a partition that could not be cleaned is left alone."""
-_SILENCE_MS = 30_000
-"""So long when only the bucket did not answer, or damage is being repaired."""
+_PARTITIONS_PER_YIELD = 100
+_UPLOAD_WAIT_S = 30.0
+"""How long to wait for an upload in progress before moving on to another partition."""
+_FAILURE_BACKOFF_MS = 300_000
+"""How long a partition is skipped after cleaning it failed."""
+_TRANSIENT_BACKOFF_MS = 30_000
+"""The same, if the bucket was unreachable or a segment was being repaired."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CleaningLimits:
     memory_bytes: int
-    """For the map of keys."""
+    """For the offset map."""
     reserve_bytes: int
     """Disk space that cleaning leaves free."""
     backoff_ms: int
-    """Between two looks when nothing was to be cleaned."""
+    """Delay between scans when no partition needs cleaning."""
 
 
 class Cleaning:
-    """Loop thread only. `run` is one task; *changed* is told of each partition whose checkpoint must be written."""
+    """Event loop thread only. *changed* is called for each partition whose checkpoint must be rewritten."""
 
     def __init__(
         self,
@@ -70,15 +69,15 @@ class Cleaning:
         self._changed = changed
         self._stopped = asyncio.Event()
         self._stop_task: asyncio.Future[Any] | None = None
-        self._resting: dict[PartitionId, int] = {}
-        """Until when (monotonic)."""
+        self._skip_until_ms: dict[PartitionId, int] = {}
+        """The monotonic time until which each partition is skipped."""
 
     def stop(self) -> None:
-        """Let `run` end; what is being cleaned is given up."""
+        """Make `run` return, aborting the cleaning in progress."""
         self._stopped.set()
 
     async def run(self) -> None:
-        """Until `stop`. An error that nobody expected ends it, and must end the daemon."""
+        """Clean partitions until `stop` is called. An unexpected exception must terminate the daemon."""
         stop_task: asyncio.Future[Any] = asyncio.ensure_future(self._stopped.wait())
         self._stop_task = stop_task
         try:
@@ -92,81 +91,79 @@ class Cleaning:
             stop_task.cancel()
             await self._worker.close()
 
-    # What is next.
-
     async def _dirtiest(self) -> Partition | None:
-        """The partition with the largest dirty part among those that are to be cleaned now."""
+        """Return the partition with the highest dirty ratio among those that are due for cleaning."""
         best: tuple[float, Partition] | None = None
-        async for partition in in_turns(self._partitions, _A_TURN):
+        async for partition in in_turns(self._partitions, _PARTITIONS_PER_YIELD):
             plan = self._plan(partition)
             if plan is not None and (best is None or plan.ratio > best[0]):
                 best = plan.ratio, partition
         return None if best is None else best[1]
 
     def _plan(self, partition: Partition) -> CleanPlan | None:
-        """What is to be cleaned now, as far as the broker knows of the bucket."""
-        logged = partition.log
-        if not logged.settings.compacted or partition.deleted or partition.offline or logged.failed is not None:
+        """Plan a cleaning from the last known remote state. Return None if none is due or possible."""
+        local_log = partition.log
+        if not local_log.settings.compacted or partition.deleted or partition.offline or local_log.failed is not None:
             return None
-        if self._clock.monotonic_ms() < self._resting.get(partition.id, 0) or not self._may(partition):
+        if self._clock.monotonic_ms() < self._skip_until_ms.get(partition.id, 0) or not self._can_clean(partition):
             return None
         try:
-            return logged.compaction.plan(partition.copied_to, self._clock.now_ms())
+            return local_log.compaction.plan(partition.copied_to, self._clock.now_ms())
         except (CorruptFile, OSError) as error:
-            self._failed(partition, error)
+            self._record_failure(partition, error)
             return None
 
-    def _may(self, partition: Partition) -> bool:
-        """Whether the bucket, if there is one for it, can be asked how far it reaches."""
+    def _can_clean(self, partition: Partition) -> bool:
+        """A tiered partition can be cleaned only while its remote end offset can be determined."""
         if self._tier is None or not partition.tiered:
             return True
         return self._tier.claim.state is ClaimState.HELD and partition.id not in self._partitions.waiting
-
-    # One cleaning.
 
     async def _clean(self, partition: Partition) -> None:
         compaction = partition.log.compaction
         compaction.running = True
         partition.tell(self._tier)
         try:
-            remote = await self._held(partition)
+            remote = await self._suspend_uploads(partition)
             copied_to = None if remote is None else remote.copied_to
             plan = compaction.plan(copied_to, self._clock.now_ms())
             if plan is not None:
-                await self._work(partition, plan, remote)
+                await self._run_job(partition, plan, remote)
         except _Stopping:
             return
         except CorruptFile as error:
-            if not await self._mended(partition, error):
-                self._failed(partition, error)
+            if not await self._handle_missing_txn_index(partition, error):
+                self._record_failure(partition, error)
         except (TierdError, OSError) as error:  # TimeoutError is an OSError
-            self._failed(partition, error)
+            self._record_failure(partition, error)
         finally:
             compaction.running = False
             partition.tell(self._tier)
 
-    async def _mended(self, partition: Partition, error: CorruptFile) -> bool:
-        """Whether what stopped the cleaning is known now and will not stop the next one: a `.txnindex` that is gone."""
-        look = partition.log.compaction.unindexed(error)
-        if look is None:
+    async def _handle_missing_txn_index(self, partition: Partition, error: CorruptFile) -> bool:
+        """If *error* was caused by a missing `.txnindex`, register that so that the next attempt succeeds."""
+        check = partition.log.compaction.unindexed(error)
+        if check is None:
             return False
         try:
-            found = await asyncio.get_running_loop().run_in_executor(None, look)
+            found = await asyncio.get_running_loop().run_in_executor(None, check)
         except (CorruptFile, OSError) as another:
-            log.error("a transaction index is missing", extra={"partition": str(partition), "why": str(another)})
+            log.error(
+                "cannot check for a missing transaction index", extra={"partition": str(partition), "why": str(another)}
+            )
             return False
         if found:
             partition.log.compaction.expect_index(error)
         return found
 
-    async def _held(self, partition: Partition) -> RemotePartition | None:
-        """Wait until nothing of it is being copied; what the bucket has of it."""
+    async def _suspend_uploads(self, partition: Partition) -> RemotePartition | None:
+        """Wait until no upload of the partition is in progress, then return its remote state."""
         if self._tier is None or (partition.remote is None and not partition.tiered):
             return None
-        return await self._or_stop(self._tier.hold_copies(partition.id), _HOLD_S)
+        return await self._await_or_stop(self._tier.hold_copies(partition.id), _UPLOAD_WAIT_S)
 
-    async def _work(self, partition: Partition, plan: CleanPlan, remote: RemotePartition | None) -> None:
-        compaction, begun_ms = partition.log.compaction, self._clock.monotonic_ms()
+    async def _run_job(self, partition: Partition, plan: CleanPlan, remote: RemotePartition | None) -> None:
+        compaction, started_ms = partition.log.compaction, self._clock.monotonic_ms()
         job = compaction.job(
             plan,
             now_ms=self._clock.now_ms(),
@@ -174,21 +171,21 @@ class Cleaning:
             memory_bytes=self._limits.memory_bytes,
             reserve_bytes=self._limits.reserve_bytes,
         )
-        refused: list[CleanedGroup] = []
+        rejected: list[CleanedGroup] = []
 
         def take(group: CleanedGroup) -> bool:
-            taken = self._take(partition, group)
-            if not taken:
-                refused.append(group)
-            return taken
+            swapped = self._swap_in(partition, group)
+            if not swapped:
+                rejected.append(group)
+            return swapped
 
         try:
-            report = await self._or_stop(self._worker.clean(job, take))
+            report = await self._await_or_stop(self._worker.clean(job, take))
         except TierdError:
-            if refused:
-                return  # for a reason that was told; the rest is looked at anew
+            if rejected:
+                return  # The reason was already logged; the remaining segments are planned again.
             raise
-        if refused:
+        if rejected:
             return
         await asyncio.get_running_loop().run_in_executor(None, compaction.flush)
         compaction.finished(report)
@@ -196,34 +193,36 @@ class Cleaning:
         self._counters.cleanings += 1
         self._counters.cleaned_bytes += report.bytes_before
         self._counters.kept_bytes += report.bytes_after
-        facts = {"partition": str(partition), "cleaned_to": report.cleaned_to, "bytes": report.bytes_before}
-        took_ms = self._clock.monotonic_ms() - begun_ms
-        log.info("cleaned", extra={**facts, "left": report.bytes_after, "took_ms": took_ms})
+        fields = {"partition": str(partition), "cleaned_to": report.cleaned_to, "bytes": report.bytes_before}
+        took_ms = self._clock.monotonic_ms() - started_ms
+        log.info("partition compacted", extra={**fields, "left": report.bytes_after, "took_ms": took_ms})
 
-    def _take(self, partition: Partition, group: CleanedGroup) -> bool:
+    def _swap_in(self, partition: Partition, group: CleanedGroup) -> bool:
         if partition.deleted or partition.offline:
             return False
         try:
             return partition.log.compaction.swap_in(group)
         except (StorageFailed, DiskFull, OSError) as error:
             self._partitions.note(partition, error)
-            self._failed(partition, error)
+            self._record_failure(partition, error)
             return False
 
-    def _failed(self, partition: Partition, error: BaseException) -> None:
-        """Leave it alone for a while. A bucket that does not answer is no fault of the partition's, nor is a repair."""
-        silent = isinstance(error, (RemoteUnavailable, TimeoutError, Repairing))
-        self._resting[partition.id] = self._clock.monotonic_ms() + (_SILENCE_MS if silent else _REST_MS)
-        facts = {"partition": str(partition), "why": str(error) or type(error).__name__}
-        if silent:
-            log.warning("cleaning waits", extra=facts)
+    def _record_failure(self, partition: Partition, error: BaseException) -> None:
+        """Skip the partition for a while. An unreachable bucket or a running repair does not count as a failure."""
+        transient = isinstance(error, (RemoteUnavailable, TimeoutError, Repairing))
+        self._skip_until_ms[partition.id] = self._clock.monotonic_ms() + (
+            _TRANSIENT_BACKOFF_MS if transient else _FAILURE_BACKOFF_MS
+        )
+        fields = {"partition": str(partition), "why": str(error) or type(error).__name__}
+        if transient:
+            log.warning("compaction postponed", extra=fields)
             return
-        partition.log.compaction.problem = facts["why"]
+        partition.log.compaction.problem = fields["why"]
         self._counters.cleanings_failed += 1
-        log.error("cleaning failed", extra=facts)
+        log.error("compaction failed", extra=fields)
 
-    async def _or_stop(self, work: Coroutine[Any, Any, _Result], timeout_s: float | None = None) -> _Result:
-        """Raises _Stopping when `stop` comes first, TimeoutError."""
+    async def _await_or_stop(self, work: Coroutine[Any, Any, _Result], timeout_s: float | None = None) -> _Result:
+        """Await *work*. Raise _Stopping if `stop` is called first, or TimeoutError."""
         assert self._stop_task is not None
         task = asyncio.ensure_future(work)
         either: set[asyncio.Future[Any]] = {task, self._stop_task}
@@ -234,7 +233,7 @@ class Cleaning:
         await asyncio.wait({task})
         if self._stopped.is_set():
             raise _Stopping
-        raise TimeoutError(f"no answer for {timeout_s} s")
+        raise TimeoutError(f"the tierer did not respond within {timeout_s} s")
 
 
 class _Stopping(Exception):

@@ -1,6 +1,6 @@
-"""Group commit: who must not be answered before the disk has it waits here, and one fsync answers all who wait.
+"""Group commit: requests that need durability wait here, and one fsync completes all of them.
 
-One thread for each data directory. While it syncs, more is appended and more wait: all of them are in the next round.
+Each data directory has one flush thread. Requests that arrive during an fsync are served by the next round.
 """
 
 import asyncio
@@ -16,15 +16,15 @@ from tierd.storage.flush import FlushJob
 
 log = logging.getLogger(__name__)
 
-_PUT_OFF_S = 0.1
-"""Between two tries of a flush for which there is no descriptor."""
+_RETRY_DELAY_S = 0.1
+"""Delay before retrying a flush that could not get a file descriptor."""
 
 Waiter = tuple[int, "asyncio.Future[None]"]
-"""(log end that must be on the disk, whom to tell)."""
+"""The log end offset that must be durable, and the future to complete."""
 
 
 class Commits:
-    """Loop thread only."""
+    """Event loop thread only."""
 
     def __init__(
         self,
@@ -33,31 +33,31 @@ class Commits:
         committed: Callable[[Partition], None],
         broken: Callable[[BaseException], None],
     ) -> None:
-        """*committed* hears of each flush; *broken* of an error that nobody expected, which must end the daemon."""
+        """*committed* is called after each flush, *broken* with an unexpected error that must terminate the daemon."""
         self._counters = counters
         self._committed = committed
         self._broken = broken
-        self._rounds: dict[Path, _Rounds] = {}
+        self._rounds: dict[Path, _DirectoryFlusher] = {}
 
     def wait(self, partition: Partition) -> "asyncio.Future[None]":
-        """Done when all that the partition's log holds now is on the disk; StorageFailed when it never will be.
+        """Return a future that completes when the log is durable up to its current end, or fails with StorageFailed.
 
-        The caller retrieves it or not, as it likes.
+        The caller need not await it.
         """
-        place = partition.log.directory.parent
-        rounds = self._rounds.get(place)
+        data_dir = partition.log.directory.parent
+        rounds = self._rounds.get(data_dir)
         if rounds is None:
-            rounds = self._rounds[place] = _Rounds(self._counters, self._committed, self._broken)
+            rounds = self._rounds[data_dir] = _DirectoryFlusher(self._counters, self._committed, self._broken)
         return rounds.wait(partition)
 
     async def close(self) -> None:
-        """Finish what is under way."""
+        """Wait for the flushes in progress."""
         for rounds in self._rounds.values():
             await rounds.close()
 
 
-class _Rounds:
-    """Of one data directory."""
+class _DirectoryFlusher:
+    """Runs the flush rounds of one data directory."""
 
     def __init__(
         self, counters: Counters, committed: Callable[[Partition], None], broken: Callable[[BaseException], None]
@@ -72,11 +72,11 @@ class _Rounds:
     def wait(self, partition: Partition) -> "asyncio.Future[None]":
         loop = asyncio.get_running_loop()
         waiter: asyncio.Future[None] = loop.create_future()
-        waiter.add_done_callback(_retrieved)
+        waiter.add_done_callback(_consume_exception)
         self._waiting.setdefault(partition, []).append((partition.log.log_end, waiter))
         if self._task is None or self._task.done():
             self._task = loop.create_task(self._run())
-            self._task.add_done_callback(self._ended)
+            self._task.add_done_callback(self._on_task_done)
         return waiter
 
     async def close(self) -> None:
@@ -84,42 +84,43 @@ class _Rounds:
             await asyncio.wait({self._task})
         self._thread.shutdown(wait=True)
 
-    def _ended(self, task: "asyncio.Task[None]") -> None:
+    def _on_task_done(self, task: "asyncio.Task[None]") -> None:
         error = None if task.cancelled() else task.exception()
         if error is not None:
             self._broken(error)
 
     async def _run(self) -> None:
         while self._waiting:
-            now, self._waiting = self._waiting, {}
-            if not await self._round(now):
-                await asyncio.sleep(_PUT_OFF_S)
+            pending, self._waiting = self._waiting, {}
+            if not await self._round(pending):
+                await asyncio.sleep(_RETRY_DELAY_S)
 
-    async def _round(self, now: dict[Partition, list[Waiter]]) -> bool:
-        """False when some of it is put off to the next round."""
+    async def _round(self, pending: dict[Partition, list[Waiter]]) -> bool:
+        """Flush the partitions and complete their waiters. Return False if any flush was postponed to the next
+        round."""
         loop = asyncio.get_running_loop()
-        jobs: list[tuple[Partition, FlushJob | None]] = [(p, p.log.unflushed(active=True)) for p in now]
-        # All of them at once: the thread goes from one to the next without a look at the loop.
+        jobs: list[tuple[Partition, FlushJob | None]] = [(p, p.log.unflushed(active=True)) for p in pending]
+        # Submit all jobs at once, so that the thread does not wait for the event loop between them.
         running = [None if job is None else loop.run_in_executor(self._thread, job.run) for _, job in jobs]
         for flushing in running:
             if flushing is not None:
-                flushing.add_done_callback(_retrieved)
-        whole = True
+                flushing.add_done_callback(_consume_exception)
+        complete = True
         for (partition, job), flushing in zip(jobs, running, strict=True):
             if job is not None and flushing is not None:
-                await self._flushed(partition, job, flushing)
+                await self._finish_flush(partition, job, flushing)
             if job is not None and job.put_off and not partition.deleted:
-                self._waiting.setdefault(partition, [])[:0] = now[partition]
-                whole = False
+                self._waiting.setdefault(partition, [])[:0] = pending[partition]
+                complete = False
             else:
-                self._answer(partition, now[partition])
-        return whole
+                self._complete_waiters(partition, pending[partition])
+        return complete
 
-    async def _flushed(self, partition: Partition, job: FlushJob, running: "asyncio.Future[None]") -> None:
+    async def _finish_flush(self, partition: Partition, job: FlushJob, running: "asyncio.Future[None]") -> None:
         try:
             await running
         except FlushPutOff as error:
-            log.warning("flush is put off", extra={"partition": str(partition), "why": str(error)})
+            log.warning("flush postponed", extra={"partition": str(partition), "why": str(error)})
             return
         except StorageFailed as error:
             log.error("flush failed", extra={"partition": str(partition), "why": str(error)})
@@ -127,19 +128,21 @@ class _Rounds:
         partition.log.flushed(job)
         self._committed(partition)
 
-    def _answer(self, partition: Partition, waiters: list[Waiter]) -> None:
-        logged = partition.log
+    def _complete_waiters(self, partition: Partition, waiters: list[Waiter]) -> None:
+        local_log = partition.log
         for end, waiter in waiters:
             if waiter.done():
-                continue  # the client has gone
-            if logged.recovery_point >= end:
+                continue  # The client has disconnected.
+            if local_log.recovery_point >= end:
                 waiter.set_result(None)
                 self._counters.committed_requests += 1
             else:
-                waiter.set_exception(StorageFailed(logged.failed or f"{logged.directory}: it is not on the disk"))
+                waiter.set_exception(
+                    StorageFailed(local_log.failed or f"{local_log.directory}: the log could not be flushed")
+                )
 
 
-def _retrieved(done: "asyncio.Future[None]") -> None:
-    """Nobody may look at the outcome: of a flush it is logged, and who does not wait does not need it."""
+def _consume_exception(done: "asyncio.Future[None]") -> None:
+    """Suppress asyncio's "never retrieved" warning. Flush errors are logged, and callers need not await the result."""
     if not done.cancelled():
         done.exception()

@@ -1,4 +1,4 @@
-"""DescribeConfigs, AlterConfigs and IncrementalAlterConfigs: topic settings at run time, the daemon's to look at."""
+"""Handlers for the config APIs. Topic settings can be changed at run time; broker settings are read-only."""
 
 import logging
 from collections.abc import Iterable, Mapping, Sequence
@@ -23,11 +23,10 @@ TOPIC, BROKER = 2, 4
 _CLIENT_METRICS = 16
 _LISTABLE_TYPES = frozenset({TOPIC, BROKER, 8, _CLIENT_METRICS, 32})
 """The types that Kafka lists. tierd has no logger (8), client metrics or group (32) resources."""
-_A_TURN = 10
-"""Resources looked at before others are served; named more than once, they are shown once."""
+_RESOURCES_PER_YIELD = 10
 _SET, _DELETE, _APPEND, _SUBTRACT = range(4)
 _THROTTLES = ("leader.replication.throttled.replicas", "follower.replication.throttled.replicas")
-"""Settings of Kafka's that tierd never has, and that may be deleted all the same."""
+"""Kafka settings that tierd does not have. Deleting them succeeds all the same."""
 _DYNAMIC_TOPIC, _STATIC_BROKER, _DEFAULT = 1, 4, 5
 _SOURCES = {Source.TOPIC: _DYNAMIC_TOPIC, Source.BUILT_IN: _DEFAULT}
 _STRING = 2
@@ -37,7 +36,7 @@ _LISTS = frozenset(
 
 
 class DescribeConfigs:
-    """The handler of the DescribeConfigs API."""
+    """Describes topic and broker settings. A resource that is requested more than once is returned once."""
 
     def __init__(self, partitions: Partitions, settings: Settings, advertised: Advertised) -> None:
         self._partitions = partitions
@@ -46,86 +45,92 @@ class DescribeConfigs:
 
     async def __call__(self, header: RequestHeader, request: Any) -> dict[str, object]:
         documented = getattr(request, "include_documentation", False)
-        each = in_turns(dict.fromkeys(request.resources), _A_TURN)
-        return {"results": [self._one(asked, request.include_synonyms, documented) async for asked in each]}
+        resources = in_turns(dict.fromkeys(request.resources), _RESOURCES_PER_YIELD)
+        return {
+            "results": [
+                self._handle_resource(resource, request.include_synonyms, documented) async for resource in resources
+            ]
+        }
 
-    def _one(self, asked: Any, synonyms: bool, documented: bool) -> dict[str, object]:
+    def _handle_resource(self, resource: Any, synonyms: bool, documented: bool) -> dict[str, object]:
         try:
-            rows = self._rows(asked, synonyms, documented)
+            rows = self._rows(resource, synonyms, documented)
         except TopicRefused as error:
-            return _result(asked, error.code, error.message, configs=())
-        wanted = asked.configuration_keys
-        shown = [row for row in rows if wanted is None or row["name"] in wanted]
-        return _result(asked, ErrorCode.NONE, "", configs=shown)
+            return _result(resource, error.code, error.message, configs=())
+        wanted = resource.configuration_keys
+        configs = [row for row in rows if wanted is None or row["name"] in wanted]
+        return _result(resource, ErrorCode.NONE, "", configs=configs)
 
-    def _rows(self, asked: Any, synonyms: bool, documented: bool) -> list[dict[str, object]]:
-        if asked.resource_type == TOPIC:
-            return self._of_topic(_topic(self._partitions, asked.resource_name), synonyms, documented)
-        if asked.resource_type == BROKER:
-            if asked.resource_name not in ("", str(self._settings.node_id)):
-                raise TopicRefused(ErrorCode.INVALID_REQUEST, f"Unexpected broker id: {asked.resource_name}")
-            return list(self._of_broker(documented)) if asked.resource_name else []
-        raise TopicRefused(ErrorCode.INVALID_REQUEST, f"Resource type {asked.resource_type} has no settings here.")
+    def _rows(self, resource: Any, synonyms: bool, documented: bool) -> list[dict[str, object]]:
+        if resource.resource_type == TOPIC:
+            return self._topic_rows(_topic(self._partitions, resource.resource_name), synonyms, documented)
+        if resource.resource_type == BROKER:
+            if resource.resource_name not in ("", str(self._settings.node_id)):
+                raise TopicRefused(ErrorCode.INVALID_REQUEST, f"Unexpected broker id: {resource.resource_name}")
+            return list(self._broker_rows(documented)) if resource.resource_name else []
+        raise TopicRefused(ErrorCode.INVALID_REQUEST, f"Resource type {resource.resource_type} is not supported.")
 
-    def _of_topic(self, topic: Topic, synonyms: bool, documented: bool) -> list[dict[str, object]]:
+    def _topic_rows(self, topic: Topic, synonyms: bool, documented: bool) -> list[dict[str, object]]:
         rows = []
         for setting in self._partitions.defaults.in_force(topic.name, topic.row.config, adopted=topic.row.adopted):
             rule, source = BY_NAME[setting.name], _SOURCES.get(setting.source, _STATIC_BROKER)
-            also = [{"name": setting.name, "value": setting.text, "source": source}] if synonyms else ()
+            synonym_rows = [{"name": setting.name, "value": setting.text, "source": source}] if synonyms else ()
             row = _setting(setting.name, setting.text, source, rule.wire_type, rule.doc if documented else None)
-            rows.append({**row, "synonyms": also})
+            rows.append({**row, "synonyms": synonym_rows})
         return rows
 
-    def _of_broker(self, documented: bool) -> Iterable[dict[str, object]]:
-        doc = "What clients of each listener are told to connect to." if documented else None
-        row = _setting("advertised.listeners", self._told(), _STATIC_BROKER, _STRING, doc)
+    def _broker_rows(self, documented: bool) -> Iterable[dict[str, object]]:
+        doc = "The address that each listener advertises to clients." if documented else None
+        row = _setting("advertised.listeners", self._advertised_listeners(), _STATIC_BROKER, _STRING, doc)
         yield {**row, "read_only": True, "is_sensitive": False}
-        for where in daemon_settings():
+        for entry in daemon_settings():
             value: Any = self._settings
-            for attribute in where.attributes:
+            for attribute in entry.attributes:
                 value = getattr(value, attribute)
-            secret = isinstance(where.setting.kind, Secret)
-            text = None if value is None or secret else where.setting.kind.show(value)
-            source = _DEFAULT if value == where.default and not where.required else _STATIC_BROKER
-            row = _setting(where.setting.path, text, source, _STRING, where.setting.doc if documented else None)
+            secret = isinstance(entry.setting.kind, Secret)
+            text = None if value is None or secret else entry.setting.kind.show(value)
+            source = _DEFAULT if value == entry.default and not entry.required else _STATIC_BROKER
+            row = _setting(entry.setting.path, text, source, _STRING, entry.setting.doc if documented else None)
             yield {**row, "read_only": True, "is_sensitive": secret}
 
-    def _told(self) -> str:
-        """As Kafka writes it: `NAME://host:port`, with commas."""
-        told = ((name, *self._advertised(name)) for name in self._settings.endpoints)
-        return ",".join(f"{name}://{host}:{port}" for name, host, port in told)
+    def _advertised_listeners(self) -> str:
+        """Format the listeners as Kafka does: comma-separated `NAME://host:port`."""
+        addresses = ((name, *self._advertised(name)) for name in self._settings.endpoints)
+        return ",".join(f"{name}://{host}:{port}" for name, host, port in addresses)
 
 
 class AlterConfigs:
-    """The handler of IncrementalAlterConfigs and of the older AlterConfigs, which gives all settings at once."""
+    """Handles IncrementalAlterConfigs and the older AlterConfigs, which replaces all settings at once."""
 
     def __init__(self, topics: Topics, partitions: Partitions) -> None:
         self._topics = topics
         self._partitions = partitions
 
     async def __call__(self, header: RequestHeader, request: Any) -> dict[str, object]:
-        each = in_turns(request.resources, _A_TURN)
-        return {"responses": [await self._one(asked, request.validate_only) async for asked in each]}
+        resources = in_turns(request.resources, _RESOURCES_PER_YIELD)
+        return {
+            "responses": [await self._handle_resource(resource, request.validate_only) async for resource in resources]
+        }
 
-    async def _one(self, asked: Any, validate_only: bool) -> dict[str, object]:
+    async def _handle_resource(self, resource: Any, validate_only: bool) -> dict[str, object]:
         try:
-            if asked.resource_type == BROKER and all(_deletes(change) for change in asked.configs):
-                # Nothing is set there; kafka-reassign-partitions makes sure that no throttle stays.
-                return _result(asked, ErrorCode.NONE, None)
-            if asked.resource_type != TOPIC:
-                raise TopicRefused(ErrorCode.INVALID_REQUEST, "Only topics have settings that change at run time.")
-            topic = _topic(self._partitions, asked.resource_name)
-            config = _changed(topic.row.config, asked.configs, self._lists(topic))
+            if resource.resource_type == BROKER and all(_is_delete(change) for change in resource.configs):
+                # Nothing is ever set on the broker, but kafka-reassign-partitions deletes its throttles.
+                return _result(resource, ErrorCode.NONE, None)
+            if resource.resource_type != TOPIC:
+                raise TopicRefused(ErrorCode.INVALID_REQUEST, "Only topic configs can be changed at run time.")
+            topic = _topic(self._partitions, resource.resource_name)
+            config = _apply_changes(topic.row.config, resource.configs, self._list_values(topic))
             await self._topics.reconfigure(topic, config, check_only=validate_only)
         except TopicRefused as error:
-            return _result(asked, error.code, error.message)
+            return _result(resource, error.code, error.message)
         except (DiskFull, OSError) as error:
-            log.error("settings not changed", extra={"topic": asked.resource_name, "why": str(error)})
-            return _result(asked, ErrorCode.KAFKA_STORAGE_ERROR, str(error))
-        return _result(asked, ErrorCode.NONE, None)
+            log.error("cannot change topic configuration", extra={"topic": resource.resource_name, "why": str(error)})
+            return _result(resource, ErrorCode.KAFKA_STORAGE_ERROR, str(error))
+        return _result(resource, ErrorCode.NONE, None)
 
-    def _lists(self, topic: Topic) -> dict[str, str]:
-        """What is in force of each list: words come and go there, whoever has set it."""
+    def _list_values(self, topic: Topic) -> dict[str, str]:
+        """Return the effective value of each list setting. APPEND and SUBTRACT apply to it, whatever its source."""
         found = self._partitions.defaults.in_force(topic.name, topic.row.config, adopted=topic.row.adopted)
         return {setting.name: setting.text for setting in found if setting.name in _LISTS and setting.text is not None}
 
@@ -149,44 +154,44 @@ class ListConfigResources:
         return {"error_code": ErrorCode.NONE, "config_resources": rows}
 
 
-def _deletes(change: Any) -> bool:
+def _is_delete(change: Any) -> bool:
     return getattr(change, "config_operation", _SET) == _DELETE
 
 
-def _changed(config: Mapping[str, str], asked: Sequence[Any], lists: Mapping[str, str]) -> dict[str, str]:
-    """The settings after the change; *lists* are those in force. Raises TopicRefused."""
-    names = [change.name for change in asked]
+def _apply_changes(config: Mapping[str, str], changes: Sequence[Any], lists: Mapping[str, str]) -> dict[str, str]:
+    """Return *config* with the changes applied. *lists* are the effective list values. Raise TopicError if invalid."""
+    names = [change.name for change in changes]
     if len(set(names)) != len(names):
         raise TopicRefused(ErrorCode.INVALID_REQUEST, "Error due to duplicate config keys")
-    if not all(hasattr(change, "config_operation") for change in asked):
-        return {change.name: _given(change) for change in asked}
+    if not all(hasattr(change, "config_operation") for change in changes):
+        return {change.name: _required_value(change) for change in changes}
     changed = dict(config)
-    for change in asked:
+    for change in changes:
         if change.config_operation == _DELETE:
             if change.name not in BY_NAME and change.name not in _THROTTLES:
                 raise TopicRefused(ErrorCode.INVALID_CONFIG, f"Unknown topic config name: {change.name}")
             changed.pop(change.name, None)
         elif change.config_operation == _SET:
-            changed[change.name] = _given(change)
+            changed[change.name] = _required_value(change)
         else:
-            changed[change.name] = _of_list(change, lists.get(change.name))
+            changed[change.name] = _apply_list_change(change, lists.get(change.name))
     return changed
 
 
-def _of_list(change: Any, now: str | None) -> str:
-    """APPEND and SUBTRACT, which only lists know, of the words in *now*."""
+def _apply_list_change(change: Any, current: str | None) -> str:
+    """Apply APPEND or SUBTRACT to the comma-separated list *current*."""
     if change.name not in _LISTS or change.config_operation not in (_APPEND, _SUBTRACT):
         raise TopicRefused(
             ErrorCode.INVALID_CONFIG, f"Can't {change.config_operation} to config {change.name}: it is not a list"
         )
-    have = [word for word in (now or "").split(",") if word]
-    given = [word.strip() for word in _given(change).split(",")]
+    items = [item for item in (current or "").split(",") if item]
+    operands = [item.strip() for item in _required_value(change).split(",")]
     if change.config_operation == _APPEND:
-        return ",".join([*have, *(word for word in given if word not in have)])
-    return ",".join(word for word in have if word not in given)
+        return ",".join([*items, *(item for item in operands if item not in items)])
+    return ",".join(item for item in items if item not in operands)
 
 
-def _given(change: Any) -> str:
+def _required_value(change: Any) -> str:
     if change.value is None:
         raise TopicRefused(ErrorCode.INVALID_REQUEST, f"Null value not supported for : {change.name}")
     value: str = change.value
@@ -213,11 +218,11 @@ def _setting(name: str, text: str | None, source: int, kind: int, doc: str | Non
     }
 
 
-def _result(asked: Any, code: ErrorCode, message: str | None, **fields: object) -> dict[str, object]:
+def _result(resource: Any, code: ErrorCode, message: str | None, **fields: object) -> dict[str, object]:
     return {
         "error_code": code,
         "error_message": message,
-        "resource_type": asked.resource_type,
-        "resource_name": asked.resource_name,
+        "resource_type": resource.resource_type,
+        "resource_name": resource.resource_name,
         **fields,
     }

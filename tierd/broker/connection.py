@@ -1,19 +1,20 @@
-"""One client connection on the loop: receive, hand frames on in order, one request in work at a time, send.
+"""One client connection: receives frames, handles one request at a time in order, and sends the responses.
 
-Backpressure: while a request is in work or its answer is not wholly sent, nothing more is read from that client; nor
-while there is no room for the request that it sends (`room`). An idle connection costs a table entry and a few KiB, no
-timer and no task.
+Backpressure: nothing more is read from a client while its request is in progress, its response is not fully sent, or
+the request memory pool is exhausted. An idle connection costs a table entry and a few KiB, and has no timer or task.
 """
 
 import asyncio
 import logging
 import socket
 from collections.abc import Awaitable, Callable, Coroutine
+from concurrent.futures import Executor
+from dataclasses import dataclass
 from typing import Any, Protocol
 
 from tierd.base.session import Session
-from tierd.broker.host import Host, Sock, Swept
 from tierd.broker.receiving import Got, Incoming
+from tierd.broker.room import Room
 from tierd.broker.sending import Outgoing, Pumped, ReadFailed, Reply, release
 from tierd.wire.errors import BadFrame
 from tierd.wire.produce_shape import ProduceShapes
@@ -21,14 +22,71 @@ from tierd.wire.produce_shape import ProduceShapes
 log = logging.getLogger(__name__)
 
 Answer = Reply | Coroutine[Any, Any, Reply | None] | None
-"""An answer now, one to wait for, or none at all (Produce with acks=0)."""
+"""A response, a coroutine that produces one, or None for no response (Produce with acks=0)."""
 FRAMES_A_TURN = 64
-"""Frames of one connection handled before others get their turn."""
 RECEIVES_A_TURN = 4
 
 
+class Sock(Protocol):
+    """The socket methods that a connection uses directly."""
+
+    def fileno(self) -> int: ...
+    def recv(self, size: int, flags: int, /) -> bytes: ...
+    def close(self) -> None: ...
+
+
+class Host(Protocol):
+    """The server as a connection sees it."""
+
+    @property
+    def loop(self) -> asyncio.AbstractEventLoop: ...
+    @property
+    def readers(self) -> Executor:
+        """Threads that read data which is not in the page cache."""
+
+    @property
+    def room(self) -> "Room[Connection]": ...
+
+    def no_room(self) -> None:
+        """A connection is waiting for request memory. Its `resume_reading` is called when the memory is granted."""
+
+    def room_left(self) -> None:
+        """Request memory was freed, so waiting connections may continue."""
+
+    def bad_request(self, connection: "Connection", error: BadFrame) -> None:
+        """The connection is being closed because of a malformed request."""
+
+    def closed(self, connection: "Connection") -> None: ...
+
+    def read_failed(self, error: ReadFailed) -> None:
+        """A local file could not be read while it was being sent. The connection is being closed."""
+
+
+@dataclass(slots=True)
+class Swept:
+    """Per-connection state for the server's periodic sweep. Times are monotonic, and None before the first sweep."""
+
+    since_ms: int | None = None
+    moved_bytes: int = 0
+    active_ms: int | None = None
+    """The last sweep that saw any activity."""
+    begun_ms: int | None = None
+    """Start of the window in which the receive rate of a partial request is measured; None if there is no such
+    request."""
+    begun_bytes: int = 0
+    """Bytes received at the start of that window."""
+    api_key: int | None = None
+    """Of the latest request; None before the first request after authentication."""
+    held_to: int = 0
+    """Bit flags of the quotas that applied when the client first sent a request that they cover."""
+    work: object = None
+    """The request task that the last sweep saw."""
+    work_ms: int = 0
+    """The first sweep that saw that task."""
+
+
 class Serve(Protocol):
-    """Answers one frame. The frame is valid until it returns; after `hold_frame`, until `frame_read` or the answer."""
+    """Handles a frame, which is valid only during the call; after `hold_frame`, until `release_frame` or the reply."""
 
     def __call__(self, frame: memoryview, connection: "Connection") -> Answer: ...
 
@@ -41,11 +99,11 @@ class FastPath(Protocol):
 
 
 class CloseQuietly(Exception):
-    """A handler asks for the connection to be closed without an answer, as Kafka does (failed acks=0 requests)."""
+    """Raised by a handler to close the connection without a response, as Kafka does when an acks=0 request fails."""
 
 
 class Connection:
-    """Owns the socket. Loop thread only."""
+    """Owns the socket. Event loop thread only."""
 
     __slots__ = (
         "_close_when_sent",
@@ -53,12 +111,12 @@ class Connection:
         "_host",
         "_pause_s",
         "_reading",
-        "_resting",
+        "_reading_disk",
         "_sock",
         "_task",
-        "_turn_over",
-        "_warming",
+        "_throttled",
         "_writing",
+        "_yielded",
         "admitted",
         "by_password",
         "fetched",
@@ -73,7 +131,7 @@ class Connection:
     )
 
     def __init__(self, sock: Sock, peer: str, session: Session, host: Host, serve: Serve, max_frame_bytes: int) -> None:
-        """*peer*: its address and port, for log lines."""
+        """*peer* is the client's address and port, for log lines."""
         self._sock = sock
         self.peer = peer
         self.session = session
@@ -81,176 +139,175 @@ class Connection:
         self.serve = serve
         self.incoming, self.outgoing = self._sides(sock, max_frame_bytes)
         self._task: asyncio.Task[Reply | None] | None = None
-        self._warming = self._reading = self._writing = False
-        self._turn_over = self._close_when_sent = self._frame_held = False
-        self._pause_s, self._resting = 0.0, False
+        self._reading_disk = self._reading = self._writing = False
+        self._yielded = self._close_when_sent = self._frame_held = False
+        self._pause_s, self._throttled = 0.0, False
         self.open = True
         self.admitted = True
-        """Whether its client is authenticated, where that is asked for."""
+        """False until SASL authentication succeeds, on listeners that require it."""
         self.by_password = False
-        """Whether its client is a user whose password is kept here."""
+        """Whether the client authenticated with a password stored in the registry."""
         self.produced: ProduceShapes | None = None
-        """What the Produce requests of this client look like, once it has sent one."""
+        """The layouts of this client's earlier Produce requests, for the fast path."""
         self.fetched: FastPath | None = None
-        """What its last Fetch was like, if it was of a common form."""
+        """Set if the previous Fetch qualifies for the fast path."""
         self.swept = Swept()
 
     def _sides(self, sock: Any, max_frame_bytes: int) -> "tuple[Incoming[Connection], Outgoing]":
         return Incoming(sock, max_frame_bytes, self._host.room, self), Outgoing(sock)
 
     def start(self) -> None:
-        self._read(True)
-        self._take_hidden()
+        self._poll_read(True)
+        self._schedule_buffered_read()
 
     @property
     def busy(self) -> bool:
-        """A request is in work or an answer on its way."""
-        return self._task is not None or self._warming or bool(self.outgoing.items)
+        """Whether a request is in progress or a response is being sent."""
+        return self._task is not None or self._reading_disk or bool(self.outgoing.items)
 
     @property
     def waiting(self) -> bool:
-        """A request is in work."""
-        return self._task is not None or self._warming
+        """Whether a request is in progress."""
+        return self._task is not None or self._reading_disk
 
     @property
     def work(self) -> "asyncio.Task[Reply | None] | None":
-        """What the answer is waited for from; None also while its client is only to pause."""
-        return None if self._resting else self._task
+        """The task that computes the response; None if there is none or the connection is only throttled."""
+        return None if self._throttled else self._task
 
     @property
     def moved_bytes(self) -> int:
-        """Received and sent."""
         return self.incoming.received_bytes + self.outgoing.sent_bytes
 
     def fileno(self) -> int:
         return self._sock.fileno()
 
     def finish(self) -> None:
-        """Close once the request in work is answered; at once when there is none."""
+        """Close after the response to the current request, or immediately if there is none."""
         self._close_when_sent = True
-        if not self.busy or self._resting:
+        if not self.busy or self._throttled:
             self.close()
 
     def close(self) -> None:
-        """Close now; slices that wait are released, a request in work is cancelled."""
+        """Close immediately, releasing queued slices and cancelling the request in progress."""
         if not self.open:
             return
         self.open = False
-        self._read(False)
-        self._write(False)
+        self._poll_read(False)
+        self._poll_write(False)
         if self._task is not None:
             self._task.cancel()
-        if not self._warming:
+        if not self._reading_disk:
             self.outgoing.drop()
         self._sock.close()
         self.incoming.frames.discard()
         self._host.closed(self)
 
-    def pause(self, for_s: float) -> None:
-        """Handle nothing more of this client for so long, once the request in work is answered."""
-        self._pause_s = max(self._pause_s, for_s)
+    def pause(self, delay_s: float) -> None:
+        """Throttle the client: after the current response, handle no request for this long."""
+        self._pause_s = max(self._pause_s, delay_s)
 
     def resume_reading(self) -> None:
-        """There is room for the request that is being received."""
+        """Called when memory has been granted for the request that is being received."""
         if self.open:
             self.incoming.resume()
             if not self.busy:
-                self._read(True)
-                self._take_hidden()
+                self._poll_read(True)
+                self._schedule_buffered_read()
 
     def hold_frame(self) -> None:
-        """The answer that is being begun still reads the frame."""
+        """Keep the current frame valid after the handler returns."""
         self._frame_held = True
 
     def frame_read(self) -> None:
-        """The frame is no longer looked at."""
+        """End `hold_frame`: the handler no longer needs the frame."""
         self._frame_held = False
-        self._settle()
+        self._update_reservation()
 
-    def _settle(self) -> None:
+    def _update_reservation(self) -> None:
         if self.open and not self._frame_held and self.incoming.settle():
             self._host.room_left()
 
     def peer_left(self) -> bool:
-        """Whether the peer has gone, though nothing is read that would say so."""
+        """Detect a disconnect while the socket is not being read."""
         watched = self._reading and not self._host.room.waits(self)
         return not watched and self.incoming.peer_left(waits_for_answer=self.waiting)
 
     def trim(self) -> None:
-        """Give back the receive buffer when nothing is in it."""
+        """Free the receive buffer if it is empty."""
         if not self.busy and self.incoming.trim():
             self._host.room_left()
 
-    def _readable(self) -> None:
-        if self._task is not None or self._warming or self.outgoing.items:
-            self._look_for_end()
+    def _on_readable(self) -> None:
+        if self._task is not None or self._reading_disk or self.outgoing.items:
+            self._check_for_eof()
             return
-        if self._turn_over:
-            return  # What has come is still being worked off.
+        if self._yielded:
+            return  # Frames that were already received are still being handled.
         for _ in range(RECEIVES_A_TURN):
-            got = self.incoming.receive()
-            if got is not Got.SOME and got is not Got.FULL:
-                self._received_none(got)
+            result = self.incoming.receive()
+            if result is not Got.SOME and result is not Got.FULL:
+                self._handle_no_data(result)
                 return
             self._advance()
-            self._settle()
-            # A full buffer means that more is waiting: take it without a round through the loop.
-            if got is Got.SOME or self._turn_over or not self.open or self.busy:
+            self._update_reservation()
+            # A full buffer means that more data is waiting; read it without returning to the event loop.
+            if result is Got.SOME or self._yielded or not self.open or self.busy:
                 return
-        self._take_hidden()
+        self._schedule_buffered_read()
 
-    def _take_hidden(self) -> None:
-        """Go on soon with bytes that no event tells of."""
+    def _schedule_buffered_read(self) -> None:
+        """Schedule a read of input that is buffered in user space (TLS), for which no socket event will fire."""
         if self.incoming.hidden:
-            self._host.loop.call_soon(self._hidden_readable)
+            self._host.loop.call_soon(self._read_buffered)
 
-    def _hidden_readable(self) -> None:
+    def _read_buffered(self) -> None:
         if self.open and self._reading and not self.busy:
-            self._readable()
+            self._on_readable()
 
-    def _received_none(self, got: Got) -> None:
-        if got is Got.END:
+    def _handle_no_data(self, result: Got) -> None:
+        if result is Got.END:
             self.close()
-        elif got is Got.MUST_SEND:
-            self._read(False)
-            self._write(True)
-        elif got is not Got.NOTHING:
-            self._read(got is Got.REST_WAITED_FOR)
+        elif result is Got.MUST_SEND:
+            self._poll_read(False)
+            self._poll_write(True)
+        elif result is not Got.NOTHING:
+            self._poll_read(result is Got.REST_WAITED_FOR)
             self._host.no_room()
 
-    def _look_for_end(self) -> None:
-        """Bytes or the end came while a request is in work: stop watching, unless the peer has gone."""
+    def _check_for_eof(self) -> None:
+        """Handle readability during a request: close if the peer has disconnected, otherwise stop polling."""
         try:
-            ahead = self._sock.recv(1, socket.MSG_PEEK)
+            peeked = self._sock.recv(1, socket.MSG_PEEK)
         except (BlockingIOError, InterruptedError):
             return
         except OSError:
-            ahead = b""
-        if ahead:
-            self._read(False)
+            peeked = b""
+        if peeked:
+            self._poll_read(False)
         else:
             self.close()
 
     def _advance(self) -> None:
-        """Handle the frames that are there; an error that is no fault of the client's goes up to the loop."""
-        settled = False
+        """Handle the buffered frames. An error that the client did not cause propagates to the event loop."""
+        succeeded = False
         try:
             self._handle_frames()
-            settled = True
+            succeeded = True
         except BadFrame as error:
             self._host.bad_request(self, error)
         except CloseQuietly:
             pass
         except OSError as error:
-            self._gone(error)
+            self._on_send_error(error)
         finally:
-            if not settled:
+            if not succeeded:
                 self.close()
 
     def _handle_frames(self) -> None:
-        """Answers that are plain bytes go out together."""
+        """Responses that are plain bytes are coalesced into one send."""
         ready: list[bytes] = []
-        self._turn_over = False
+        self._yielded = False
         try:
             for _ in range(FRAMES_A_TURN):
                 if self._close_when_sent or self._pause_s:
@@ -261,49 +318,49 @@ class Connection:
                 answer = self.serve(frame, self)
                 if type(answer) is bytes:
                     ready.append(answer)
-                elif answer is not None and not self._begin(answer, ready):
+                elif answer is not None and not self._start_response(answer, ready):
                     return
-            self._turn_over = True
-            self._host.loop.call_soon(self._next_turn)
+            self._yielded = True
+            self._host.loop.call_soon(self._resume_after_yield)
         finally:
             if ready:
                 self._flush(ready)
             if self._close_when_sent:
                 self.finish()
             elif self._pause_s and not self.busy:
-                self._rest()
+                self._start_throttle()
 
-    def _rest(self) -> None:
-        """The pause is a request in work, to which there is no answer."""
+    def _start_throttle(self) -> None:
+        """Run the throttle delay as if it were a request without a response."""
         self._task = self._host.loop.create_task(asyncio.sleep(self._pause_s))
-        self._pause_s, self._resting = 0.0, True
-        self._task.add_done_callback(self._answered)
+        self._pause_s, self._throttled = 0.0, True
+        self._task.add_done_callback(self._on_request_done)
 
-    def _begin(self, answer: Reply | Coroutine[Any, Any, Reply | None], ready: list[bytes]) -> bool:
-        """An answer with records or one to wait for; False when nothing more is to be handled until it is out."""
+    def _start_response(self, answer: Reply | Coroutine[Any, Any, Reply | None], ready: list[bytes]) -> bool:
+        """Send a response with records, or start a coroutine. Return False if later frames must wait for it."""
         if ready:
             self._flush(ready)
             ready.clear()
         if isinstance(answer, (bytes, list)):
             state = self.outgoing.send(answer)
-            return (state is Pumped.DONE and not self._writing) or self._sent(state)
+            return (state is Pumped.DONE and not self._writing) or self._after_send(state)
         self._task = self._host.loop.create_task(answer)
-        self._task.add_done_callback(self._answered)
+        self._task.add_done_callback(self._on_request_done)
         return False
 
     def _flush(self, ready: list[bytes]) -> None:
         state = self.outgoing.send(ready[0] if len(ready) == 1 else b"".join(ready))
         if state is not Pumped.DONE:
-            self._sent(state)
+            self._after_send(state)
 
-    def _next_turn(self) -> None:
+    def _resume_after_yield(self) -> None:
         if self.open and not self.busy:
             self._advance()
-            if self.open and not self._turn_over:
-                self._take_hidden()
+            if self.open and not self._yielded:
+                self._schedule_buffered_read()
 
-    def _answered(self, task: "asyncio.Task[Reply | None]") -> None:
-        self._task, self._resting = None, False
+    def _on_request_done(self, task: "asyncio.Task[Reply | None]") -> None:
+        self._task, self._throttled = None, False
         if self._frame_held:
             self.frame_read()
         reply = None
@@ -312,95 +369,95 @@ class Connection:
             if error is None:
                 reply = task.result()
             else:
-                self._failed(error)
-        elif self.open:  # Not by `close`: no answer comes, and its client must not wait for one.
-            self._failed(asyncio.CancelledError())
+                self._on_request_error(error)
+        elif self.open:  # Not cancelled by `close`. No response will come, so the client must not wait for one.
+            self._on_request_error(asyncio.CancelledError())
         if not self.open:
             release(reply)
             return
         try:
-            if reply is not None and not self._sent(self.outgoing.send(reply)):
+            if reply is not None and not self._after_send(self.outgoing.send(reply)):
                 return
         except OSError as error:
-            self._gone(error)
+            self._on_send_error(error)
             self.close()
             return
-        self._go_on()
+        self._continue()
 
-    def _failed(self, error: BaseException) -> None:
+    def _on_request_error(self, error: BaseException) -> None:
         self.close()
         if isinstance(error, BadFrame):
             self._host.bad_request(self, error)
         elif not isinstance(error, CloseQuietly):
             self._host.loop.call_exception_handler({"message": f"request of {self.peer} failed", "exception": error})
 
-    def _writable(self) -> None:
+    def _on_writable(self) -> None:
         try:
-            if self._sent(self.outgoing.pump()):
-                self._go_on()
+            if self._after_send(self.outgoing.pump()):
+                self._continue()
         except OSError as error:
-            self._gone(error)
+            self._on_send_error(error)
             self.close()
 
-    def _gone(self, error: OSError) -> None:
-        """The peer is gone, or the bytes that it was promised are not to be had."""
+    def _on_send_error(self, error: OSError) -> None:
+        """Log a send failure: the peer has disconnected, or the file to be sent is unreadable."""
         if isinstance(error, ReadFailed):
             log.error("local read failed, connection closed", extra={"peer": self.peer, "why": str(error)})
             self._host.read_failed(error)
         else:
-            log.debug("peer gone", extra={"peer": self.peer, "why": str(error)})
+            log.debug("peer disconnected", extra={"peer": self.peer, "why": str(error)})
 
-    def _go_on(self) -> None:
-        """What waited is out: the next frames, then more bytes."""
+    def _continue(self) -> None:
+        """Continue after a response was sent: handle the buffered frames, then resume reading."""
         if self._task is not None:
             return
         if self._close_when_sent:
             self.close()
             return
         if self._pause_s:
-            self._rest()
+            self._start_throttle()
             return
         self._advance()
         if self.open and not self.busy:
-            self._read(True)
-            self._take_hidden()
+            self._poll_read(True)
+            self._schedule_buffered_read()
 
-    def _sent(self, state: Pumped) -> bool:
-        """Watch for what is needed to go on sending; True when all is sent."""
-        self._write(state is Pumped.FULL)
+    def _after_send(self, state: Pumped) -> bool:
+        """Wait for writability or for a disk read, as *state* requires. Return True if everything was sent."""
+        self._poll_write(state is Pumped.FULL)
         if state is Pumped.COLD:
             read = self.outgoing.cold()
-            self._warming = True
+            self._reading_disk = True
             future = self._host.loop.run_in_executor(self._host.readers, read.run)
-            future.add_done_callback(lambda done: self._warmed(done, lambda: self.outgoing.warmed(read)))
+            future.add_done_callback(lambda done: self._on_disk_read(done, lambda: self.outgoing.warmed(read)))
         return state is Pumped.DONE
 
-    def _warmed(self, done: Awaitable[None], accept: Callable[[], None]) -> None:
+    def _on_disk_read(self, done: Awaitable[None], accept: Callable[[], None]) -> None:
         assert isinstance(done, asyncio.Future)
-        self._warming = False
+        self._reading_disk = False
         error = None if done.cancelled() else done.exception()
         if not self.open:
             self.outgoing.drop()
             return
         if error is not None:
-            self._gone(error if isinstance(error, OSError) else OSError(str(error)))
+            self._on_send_error(error if isinstance(error, OSError) else OSError(str(error)))
             self.close()
             return
         accept()
-        self._writable()
+        self._on_writable()
 
-    def _read(self, on: bool) -> None:
+    def _poll_read(self, on: bool) -> None:
         if on is not self._reading:
             self._reading = on
             if on:
-                self._host.loop.add_reader(self._sock.fileno(), self._readable)
+                self._host.loop.add_reader(self._sock.fileno(), self._on_readable)
             else:
                 self._host.loop.remove_reader(self._sock.fileno())
 
-    def _write(self, on: bool) -> None:
+    def _poll_write(self, on: bool) -> None:
         if on is not self._writing:
             self._writing = on
             if on:
-                self._host.loop.add_writer(self._sock.fileno(), self._writable)
+                self._host.loop.add_writer(self._sock.fileno(), self._on_writable)
             else:
                 self._host.loop.remove_writer(self._sock.fileno())

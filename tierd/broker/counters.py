@@ -1,4 +1,4 @@
-"""What the broker has done since it started; plain numbers, read when somebody asks (metrics, status)."""
+"""Broker counters since startup, read by the metrics and by status."""
 
 from collections import Counter
 from dataclasses import dataclass, field
@@ -6,35 +6,35 @@ from dataclasses import dataclass, field
 
 @dataclass(slots=True)
 class Counters:
-    """Loop thread only."""
+    """Event loop thread only."""
 
     requests: Counter[int] = field(default_factory=Counter)
-    """Requests by api key."""
+    """By API key."""
     bad_requests: int = 0
     handshakes_failed: int = 0
-    """Of TLS."""
+    """TLS handshakes."""
     authentications_failed: int = 0
-    """Of SASL."""
+    """SASL authentications."""
     sessions_expired: int = 0
-    """Connections closed because their client did not authenticate again in time."""
+    """Connections closed because the client did not re-authenticate in time."""
     denied: int = 0
-    """Things that clients have asked for and may not do."""
+    """Operations denied by ACLs."""
     throttled: int = 0
-    """Requests whose client had to pause for its quota."""
+    """Requests that were throttled."""
     throttled_ms: int = 0
-    """Of these pauses together."""
+    """Total throttle time."""
     produced_bytes: int = 0
     fetched_bytes: int = 0
-    """From both tiers."""
+    """From local and remote storage."""
     fetched_remote_bytes: int = 0
     remote_reads_failed: int = 0
     cleanings: int = 0
     cleanings_failed: int = 0
     cleaned_bytes: int = 0
-    """Read by compaction, of these."""
+    """Size of the compacted segments before compaction."""
     kept_bytes: int = 0
-    """Left by it."""
+    """Their size after compaction."""
     commits: int = 0
     """Flushes that requests waited for."""
     committed_requests: int = 0
-    """Appends that such a flush answered."""
+    """Appends that those flushes completed."""

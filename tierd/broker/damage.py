@@ -1,9 +1,4 @@
-"""What the broker keeps in a topic of its own, read closely: damage is told with the offset and key that it is at.
-
-A batch whose CRC is wrong, or that does not parse, stops its partition: any key may be in it, and an older record of
-that key would count again. A record that lies in a sound batch and cannot be decoded, its version is a later one say,
-stops what its key names and nothing else; a later record of the same key takes its place.
-"""
+"""Loads the internal topics on first use, and reports corruption with its offset."""
 
 from collections.abc import Iterator
 
@@ -15,7 +10,12 @@ from tierd.storage.records import Record, iter_records
 
 
 class DamagedRecords(CorruptFile):
-    """Records that are there and do not parse."""
+    """A batch in an internal topic has a wrong CRC or cannot be parsed.
+
+    This stops the whole partition: the batch may contain any key, and skipping it would revive an older record of that
+    key. In contrast, an undecodable record in an intact batch (a newer version, for example) stops only the group or
+    transaction that its key names, until a later record with the same key replaces it.
+    """
 
     def __init__(self, where: str, offset: int, reason: str) -> None:
         TierdError.__init__(self, f"{where}: offset {offset}: {reason}")
@@ -24,7 +24,7 @@ class DamagedRecords(CorruptFile):
 
 
 def sound_records(chunk: Buffer, where: str) -> Iterator[tuple[BatchHeader, Record]]:
-    """Each record of whole batches, with its batch. Raises DamagedRecords, after the good ones."""
+    """Yield each record with its batch header. Raise CorruptRecords on reaching a corrupt batch."""
     view = memoryview(chunk)
     offset = 0
     try:

@@ -1,6 +1,7 @@
-"""DeleteRecords: log start moves, durable here at once, and answered when the bucket's head has it, too.
+"""The DeleteRecords handler: moves log start offsets durably, then waits until the bucket has recorded them.
 
-The head is the only place in the bucket that knows of it: without it a rebuilt host would show the records again.
+In the bucket, only the partition's head stores the log start offset. Without it, a recovered host would serve the
+deleted records again.
 """
 
 import asyncio
@@ -17,12 +18,12 @@ from tierd.wire.header import RequestHeader
 
 log = logging.getLogger(__name__)
 
-_TO_THE_END = -1
-_AGAIN_S = 5.0
+_HIGH_WATERMARK = -1
+_RETRY_DELAY_S = 5.0
 
 
 class DeleteRecords:
-    """The handler of the DeleteRecords API. `close` ends what still waits for the bucket."""
+    """`close` cancels the head updates that are still pending."""
 
     def __init__(self, partitions: Partitions, tier: RemoteTier | None) -> None:
         self._partitions = partitions
@@ -33,65 +34,65 @@ class DeleteRecords:
         rows: list[tuple[str, int, Partition | ErrorCode]] = []
         targets: dict[Partition, int] = {}
         for topic in request.topics:
-            for asked in topic.partitions:
-                index = asked.partition_index
-                partition, target = self._look(topic.name, index, asked.offset)
+            for requested in topic.partitions:
+                index = requested.partition_index
+                partition, target = self._resolve_target(topic.name, index, requested.offset)
                 rows.append((topic.name, index, partition))
                 if isinstance(partition, Partition):
                     targets[partition] = max(target, targets.get(partition, 0))
         failed = await self._move(targets)
         moved = [partition for partition in targets if partition not in failed]
         await self._publish(moved, request.timeout.total_seconds())
-        answer: dict[str, list[dict[str, object]]] = {topic.name: [] for topic in request.topics}
+        response: dict[str, list[dict[str, object]]] = {topic.name: [] for topic in request.topics}
         for name, index, partition in rows:
             code = partition if isinstance(partition, ErrorCode) else failed.get(partition, ErrorCode.NONE)
             low = partition.log.log_start if isinstance(partition, Partition) and code is ErrorCode.NONE else -1
-            answer[name].append({"partition_index": index, "low_watermark": low, "error_code": code})
-        return {"topics": [{"name": name, "partitions": found} for name, found in answer.items()]}
+            response[name].append({"partition_index": index, "low_watermark": low, "error_code": code})
+        return {"topics": [{"name": name, "partitions": found} for name, found in response.items()]}
 
     async def close(self) -> None:
         for task in self._publishing.values():
             task.cancel()
         await asyncio.gather(*self._publishing.values(), return_exceptions=True)
 
-    def _look(self, topic: str, index: int, offset: int) -> tuple[Partition | ErrorCode, int]:
-        """The partition and where its log is to start, or what speaks against it."""
+    def _resolve_target(self, topic: str, index: int, offset: int) -> tuple[Partition | ErrorCode, int]:
+        """Return the partition and its new log start offset, or an error code."""
         partition = self._partitions.get(topic, index)
         if partition is None:
             return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, 0
         if partition.log.read_only is not None or not partition.log.settings.deletes:
             return ErrorCode.POLICY_VIOLATION, 0
         end = partition.log.high_watermark
-        target = end if offset == _TO_THE_END else offset
+        target = end if offset == _HIGH_WATERMARK else offset
         if not 0 <= target <= end:
             return ErrorCode.OFFSET_OUT_OF_RANGE, 0
         return partition, target
 
     async def _move(self, targets: Mapping[Partition, int]) -> dict[Partition, ErrorCode]:
-        """Move log starts, durable when this returns; what has failed."""
-        found = {}
+        """Move the log start offsets durably. Return the error code of each partition that failed."""
+        errors = {}
         moving = {partition: target for partition, target in targets.items() if target > partition.log.log_start}
         failed = await self._partitions.starts.move(moving) if moving else {}
         for partition in targets:
             if partition.deleted:
-                found[partition] = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+                errors[partition] = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
             elif partition.offline or partition in failed:
-                why = str(failed.get(partition, "its data directory is offline"))
-                log.error("log start not moved", extra={"partition": str(partition), "why": why})
-                found[partition] = ErrorCode.KAFKA_STORAGE_ERROR
+                reason = str(failed.get(partition, "its data directory is offline"))
+                log.error("cannot move the log start offset", extra={"partition": str(partition), "why": reason})
+                errors[partition] = ErrorCode.KAFKA_STORAGE_ERROR
             else:
                 partition.tell(self._tier)
-        return found
+        return errors
 
     async def _publish(self, moved: list[Partition], timeout_s: float) -> None:
-        """Wait for the bucket's heads, not longer than the client does; what is late goes on and shows in status."""
+        """Wait up to the request timeout for the heads. Later updates continue in the background and show in status."""
         if self._tier is None:
             return
-        waiting = [self._task(partition, self._tier) for partition in moved if partition.tiered]
+        waiting = [self._publish_task(partition, self._tier) for partition in moved if partition.tiered]
         if waiting:
             await asyncio.wait(waiting, timeout=timeout_s)
 
-    def _task(self, partition: Partition, tier: RemoteTier) -> "asyncio.Task[None]":
+    def _publish_task(self, partition: Partition, tier: RemoteTier) -> "asyncio.Task[None]":
         partition.unpublished_start = partition.log.log_start
         task = self._publishing.get(partition)
         if task is None:
@@ -105,8 +106,8 @@ class DeleteRecords:
                 try:
                     await tier.publish_head(partition.id)
                 except TierdError as error:
-                    log.info("log start not in the bucket yet", extra={"partition": str(partition), "why": str(error)})
-                    await asyncio.sleep(_AGAIN_S)
+                    log.info("head update failed, will retry", extra={"partition": str(partition), "why": str(error)})
+                    await asyncio.sleep(_RETRY_DELAY_S)
                     continue
                 if partition.unpublished_start == start:
                     partition.unpublished_start = None

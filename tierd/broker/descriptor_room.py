@@ -5,35 +5,34 @@ from collections import deque
 from collections.abc import Callable
 
 A_READ = 16
-"""The most that one read brings (`ReaderOptions.spans`): so much is set aside for one that is under way."""
+"""The most that one remote read returns (`ReaderOptions.spans`). Reserved while the read is in flight."""
 
 
 class DescriptorRoom:
-    """Loop thread only."""
+    """Limits the file descriptors that remote reads hold for clients. Event loop thread only."""
 
-    def __init__(self, most: int, spare: Callable[[], bool]) -> None:
-        """*spare* gives back what nobody has come for, one at each call; False when there is nothing such."""
-        self._most = most
-        self._spare = spare
+    def __init__(self, limit: int, reclaim: Callable[[], bool]) -> None:
+        """*reclaim* frees one unclaimed read result per call, and returns False if there is none."""
+        self._limit = limit
+        self._reclaim = reclaim
         self._waiting: deque[asyncio.Future[None]] = deque()
         self.used = 0
 
     @property
     def short(self) -> bool:
-        """Whether reads wait for descriptors."""
         return bool(self._waiting)
 
     async def take(self) -> None:
-        """Set `A_READ` aside; waits for them. One read is let in however little may be out."""
-        while not self._has_room():
-            if self._spare():
+        """Wait for and reserve DESCRIPTORS_PER_READ. One read is always admitted, however low the limit."""
+        while not self._has_capacity():
+            if self._reclaim():
                 continue
-            woken = asyncio.get_running_loop().create_future()
-            self._waiting.append(woken)
+            waiter = asyncio.get_running_loop().create_future()
+            self._waiting.append(waiter)
             try:
-                await woken
+                await waiter
             except asyncio.CancelledError:
-                self._wake()  # it may have been this one's turn
+                self._wake()  # Pass on a wakeup that this waiter may have consumed.
                 raise
         self.used += A_READ
 
@@ -41,13 +40,13 @@ class DescriptorRoom:
         self.used -= number
         self._wake()
 
-    def _has_room(self) -> bool:
-        return self.used == 0 or self.used + A_READ <= self._most
+    def _has_capacity(self) -> bool:
+        return self.used == 0 or self.used + A_READ <= self._limit
 
     def _wake(self) -> None:
-        free = max((self._most - self.used) // A_READ, int(self.used == 0))
+        free = max((self._limit - self.used) // A_READ, int(self.used == 0))
         while free and self._waiting:
-            woken = self._waiting.popleft()
-            if not woken.done():
-                woken.set_result(None)
+            waiter = self._waiting.popleft()
+            if not waiter.done():
+                waiter.set_result(None)
                 free -= 1

@@ -1,4 +1,4 @@
-"""DescribeLogDirs and AlterReplicaLogDirs, and what kafka-reassign-partitions asks beside them of a single node."""
+"""Handlers for DescribeLogDirs, AlterReplicaLogDirs and the reassignment APIs that kafka-reassign-partitions uses."""
 
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -14,12 +14,11 @@ from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader
 
 Row = dict[str, object]
-_A_TURN = 16
-"""Moves begun before the loop serves others again."""
+_MOVES_PER_YIELD = 16
 
 
 class DescribeLogDirs:
-    """Which directory has what. Sizes are of the local disk, or *with_remote* of both tiers added up."""
+    """Lists the partitions of each data directory. Sizes are local, or local plus remote if *with_remote* is set."""
 
     def __init__(self, partitions: Partitions, moves: Moves, *, with_remote: bool) -> None:
         self._partitions = partitions
@@ -28,14 +27,16 @@ class DescribeLogDirs:
 
     async def __call__(self, header: RequestHeader, request: Any) -> Row:
         wanted = None if request.topics is None else {row.topic: set(row.partitions) for row in request.topics}
-        rows: dict[Home, dict[str, list[Row]]] = {home: {} for home in self._partitions.homes}
+        rows: dict[Home, dict[str, list[Row]]] = {data_dir: {} for data_dir in self._partitions.homes}
         for partition in (*self._partitions, *self._partitions.read_only):
             topic, number = partition.name.topic, partition.name.partition
             if wanted is None or number in wanted.get(topic, ()):
-                home = self._partitions.homes.of(partition.log)
-                rows[home].setdefault(topic, []).append(_row(partition, self._size_bytes(partition), 0, future=False))
+                data_dir = self._partitions.homes.of(partition.log)
+                rows[data_dir].setdefault(topic, []).append(
+                    _row(partition, self._size_bytes(partition), 0, future=False)
+                )
                 self._add_future(rows, partition)
-        return {"error_code": 0, "results": [_directory(home, topics) for home, topics in rows.items()]}
+        return {"error_code": 0, "results": [_directory(data_dir, topics) for data_dir, topics in rows.items()]}
 
     def _size_bytes(self, partition: Partition) -> int:
         remote = partition.remote if self._with_remote else None
@@ -44,9 +45,9 @@ class DescribeLogDirs:
     def _add_future(self, rows: dict[Home, dict[str, list[Row]]], partition: Partition) -> None:
         move = self._moves.of(partition.id)
         if move is not None:
-            logged = partition.log
-            left = 1 - move.copied_bytes / logged.size_bytes if logged.size_bytes else 0.0
-            lag = round(left * (logged.log_end - logged.local_start))
+            local_log = partition.log
+            remaining = 1 - move.copied_bytes / local_log.size_bytes if local_log.size_bytes else 0.0
+            lag = round(remaining * (local_log.log_end - local_log.local_start))
             row = _row(partition, move.copied_bytes, max(lag, 0), future=True)
             rows[move.target].setdefault(partition.name.topic, []).append(row)
 
@@ -60,12 +61,17 @@ def _row(partition: Partition, size_bytes: int, lag: int, *, future: bool) -> Ro
     }
 
 
-def _directory(home: Home, topics: Mapping[str, list[Row]]) -> Row:
-    space = home.space()
+def _directory(data_dir: Home, topics: Mapping[str, list[Row]]) -> Row:
+    space = data_dir.space()
     if space is None:
-        return {"error_code": ErrorCode.KAFKA_STORAGE_ERROR, "log_dir": str(home.path), "topics": (), **_space(-1, -1)}
-    shown = [{"name": topic, "partitions": partitions} for topic, partitions in sorted(topics.items())]
-    return {"error_code": 0, "log_dir": str(home.path), "topics": shown, **_space(*space)}
+        return {
+            "error_code": ErrorCode.KAFKA_STORAGE_ERROR,
+            "log_dir": str(data_dir.path),
+            "topics": (),
+            **_space(-1, -1),
+        }
+    topic_rows = [{"name": topic, "partitions": partitions} for topic, partitions in sorted(topics.items())]
+    return {"error_code": 0, "log_dir": str(data_dir.path), "topics": topic_rows, **_space(*space)}
 
 
 def _space(total_bytes: int, usable_bytes: int) -> Row:
@@ -73,7 +79,7 @@ def _space(total_bytes: int, usable_bytes: int) -> Row:
 
 
 class AlterReplicaLogDirs:
-    """Begins moves; answered before they are done."""
+    """Starts moves between data directories, and responds without waiting for them."""
 
     def __init__(self, partitions: Partitions, moves: Moves) -> None:
         self._partitions = partitions
@@ -81,8 +87,10 @@ class AlterReplicaLogDirs:
 
     async def __call__(self, header: RequestHeader, request: Any) -> Row:
         results: dict[str, list[Row]] = {}
-        asked = [(wish.path, topic.name, n) for wish in request.dirs for topic in wish.topics for n in topic.partitions]
-        async for path, topic, number in in_turns(asked, _A_TURN):
+        requested = [
+            (entry.path, topic.name, n) for entry in request.dirs for topic in entry.topics for n in topic.partitions
+        ]
+        async for path, topic, number in in_turns(requested, _MOVES_PER_YIELD):
             row = {"partition_index": number, "error_code": await self._begin(path, topic, number)}
             results.setdefault(topic, []).append(row)
         return {"results": [{"topic_name": topic, "partitions": rows} for topic, rows in results.items()]}
@@ -106,7 +114,7 @@ class AlterReplicaLogDirs:
 
 
 class AlterPartitionReassignments:
-    """There is one node: a partition that is to be there stays, everything else is refused."""
+    """There is only one node, so an assignment to it changes nothing and any other is rejected."""
 
     def __init__(self, partitions: Partitions, node_id: int) -> None:
         self._partitions = partitions
@@ -121,21 +129,21 @@ class AlterPartitionReassignments:
             "responses": topics,
         }
 
-    def _rows(self, asked: Any) -> Iterator[Row]:
-        topic = self._partitions.topic(asked.name)
-        for row in asked.partitions:
-            code, why = ErrorCode.NONE, None
+    def _rows(self, requested: Any) -> Iterator[Row]:
+        topic = self._partitions.topic(requested.name)
+        for row in requested.partitions:
+            code, message = ErrorCode.NONE, None
             if topic is None or not 0 <= row.partition_index < topic.row.partitions:
-                code, why = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, "The topic or partition does not exist."
+                code, message = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, "The topic or partition does not exist."
             elif row.replicas is None:
-                code, why = ErrorCode.NO_REASSIGNMENT_IN_PROGRESS, "No partition reassignment is in progress."
+                code, message = ErrorCode.NO_REASSIGNMENT_IN_PROGRESS, "No partition reassignment is in progress."
             elif list(row.replicas) != [self._node_id]:
-                code, why = ErrorCode.INVALID_REPLICA_ASSIGNMENT, f"Replicas can only be on node {self._node_id}."
-            yield {"partition_index": row.partition_index, "error_code": code, "error_message": why}
+                code, message = ErrorCode.INVALID_REPLICA_ASSIGNMENT, f"Replicas can only be on node {self._node_id}."
+            yield {"partition_index": row.partition_index, "error_code": code, "error_message": message}
 
 
 class ListPartitionReassignments:
-    """Partitions never go to another node."""
+    """Always empty, because partitions never move to another node."""
 
     async def __call__(self, header: RequestHeader, request: Any) -> Row:
         return {"error_code": 0, "error_message": None, "topics": ()}

@@ -1,7 +1,7 @@
-"""One frame in, one answer out: which handler serves which API, and what becomes of versions that nobody serves.
+"""Routes each request frame to its handler and encodes the response.
 
-Reading a large request and writing a large answer is Python's work for each row: threads do it, so that others are
-served meanwhile. Few at a time: what is read takes many times the memory of its frame.
+Large requests are decoded, and large responses encoded, in threads so that the event loop can serve other clients. Only
+a few run at once, because a decoded request takes many times the memory of its frame.
 """
 
 import asyncio
@@ -26,17 +26,17 @@ from tierd.wire.header import RequestHeader, parse_request_header
 from tierd.wire.produce_shape import ProduceShapes
 
 LONG_BYTES = 16 * 1024
-"""A request above this is read by a thread."""
-_LONG_AT_A_TIME = 2
-_WAIT_FOR_OTHERS = frozenset({int(ApiKey.JOIN_GROUP), int(ApiKey.SYNC_GROUP), int(ApiKey.FETCH)})
-"""Answered when other clients have done something."""
+"""Larger requests are decoded in a thread."""
+_MAX_CONCURRENT_LARGE = 2
+_BLOCKING_APIS = frozenset({int(ApiKey.JOIN_GROUP), int(ApiKey.SYNC_GROUP), int(ApiKey.FETCH)})
+"""APIs whose response waits for other clients. They must not hold a decoding slot while they wait."""
 
-# Enum members cost a look-up each time, and these are asked for every request.
+# Plain ints avoid an enum lookup on every request.
 _PRODUCE, _FETCH, _API_VERSIONS = int(ApiKey.PRODUCE), int(ApiKey.FETCH), int(ApiKey.API_VERSIONS)
 
 
 class Dispatch:
-    """The broker's side of a connection (`connection.Serve`)."""
+    """Implements `FrameHandler` for all APIs."""
 
     def __init__(
         self,
@@ -50,19 +50,19 @@ class Dispatch:
         self._fetch = fetch
         self._control = {int(key): handler for key, handler in control.items()}
         self._counters = counters
-        self._listings = listings
-        self._long_requests = asyncio.Semaphore(_LONG_AT_A_TIME)
-        self._long_answers = asyncio.Semaphore(_LONG_AT_A_TIME)
+        self._limiter = listings
+        self._decode_slots = asyncio.Semaphore(_MAX_CONCURRENT_LARGE)
+        self._encode_slots = asyncio.Semaphore(_MAX_CONCURRENT_LARGE)
 
     def __call__(self, frame: memoryview, connection: Connection) -> Answer:
-        answer = self._again(frame, connection)
-        if answer is not None:
-            return answer
+        response = self._try_fast_path(frame, connection)
+        if response is not None:
+            return response
         header, position = parse_request_header(frame, connection.session)
         key = header.api_key
         self._counters.requests[key] += 1
         if not is_served(key, header.version):
-            return self._unserved(header)
+            return self._handle_unsupported(header)
         connection.swept.api_key = key
         if key == _PRODUCE:
             shapes = connection.produced
@@ -71,83 +71,83 @@ class Dispatch:
             return self._produce(header, frame, position, shapes, connection.hold_frame)
         if len(frame) > LONG_BYTES:
             connection.hold_frame()
-            return self._long(header, frame, position, connection)
+            return self._handle_large(header, frame, position, connection)
         if key == _FETCH:
             return self._fetch(header, frame, position, connection)
         request = decode_control(key, header.version, frame[position:])
         if key == _API_VERSIONS:
-            return _encoded(header, api_versions(header.version))
-        return self._answer(header, request)
+            return _encode(header, api_versions(header.version))
+        return self._handle(header, request)
 
-    def _again(self, frame: memoryview, connection: Connection) -> Answer:
-        """The short way for a request like one before it on its connection; None when the usual way must decide."""
+    def _try_fast_path(self, frame: memoryview, connection: Connection) -> Answer:
+        """Serve a request that has the shape of an earlier one on its connection; None if it needs the normal path."""
         fetched, produced = connection.fetched, connection.produced
         if fetched is not None and (reply := fetched.answer(frame, connection.session)) is not None:
             self._counters.requests[_FETCH] += 1
             return reply
-        if produced is not None and (answer := self._produce.again(frame, produced, connection.session)) is not None:
+        if produced is not None and (response := self._produce.again(frame, produced, connection.session)) is not None:
             self._counters.requests[_PRODUCE] += 1
-            if type(answer) is not bytes:
+            if type(response) is not bytes:
                 connection.swept.api_key = _PRODUCE
-            return answer
+            return response
         return None
 
-    async def _answer(self, header: RequestHeader, request: RequestPayload) -> Reply:
-        turn = self._listings.turn(header, request)
-        if turn is None:
-            return await self._answer_now(header, request)
-        async with turn:
-            return await self._answer_now(header, request)
+    async def _handle(self, header: RequestHeader, request: RequestPayload) -> Reply:
+        semaphore = self._limiter.turn(header, request)
+        if semaphore is None:
+            return await self._call_handler(header, request)
+        async with semaphore:
+            return await self._call_handler(header, request)
 
-    async def _answer_now(self, header: RequestHeader, request: RequestPayload) -> Reply:
+    async def _call_handler(self, header: RequestHeader, request: RequestPayload) -> Reply:
         if header.api_key == _API_VERSIONS:
-            return _encoded(header, api_versions(header.version))
-        answer = await self._control[header.api_key](header, request)
-        if not _is_long(answer):
-            return _encoded(header, answer)
-        async with self._long_answers:
-            return await asyncio.to_thread(_encoded, header, answer)
+            return _encode(header, api_versions(header.version))
+        response = await self._control[header.api_key](header, request)
+        if not _is_large(response):
+            return _encode(header, response)
+        async with self._encode_slots:
+            return await asyncio.to_thread(_encode, header, response)
 
-    async def _long(
+    async def _handle_large(
         self, header: RequestHeader, frame: memoryview, position: int, connection: Connection
     ) -> Reply | None:
-        async with self._long_requests:
-            request: Any = await asyncio.to_thread(_read, header, frame, position)
+        async with self._decode_slots:
+            request: Any = await asyncio.to_thread(_decode, header, frame, position)
             connection.frame_read()
             if header.api_key == _FETCH:
                 await self._fetch.room.free(request.rows)
-            elif header.api_key not in _WAIT_FOR_OTHERS:
-                return await self._answer(header, request)
+            elif header.api_key not in _BLOCKING_APIS:
+                return await self._handle(header, request)
         if header.api_key != _FETCH:
-            return await self._answer(header, request)
-        answer = self._fetch.answer(header, request)
-        return await answer if asyncio.iscoroutine(answer) else answer
+            return await self._handle(header, request)
+        response = self._fetch.answer(header, request)
+        return await response if asyncio.iscoroutine(response) else response
 
-    def _unserved(self, header: RequestHeader) -> Reply:
-        """ApiVersions is answered in its oldest form, so that the client can choose; all else ends the connection."""
+    def _handle_unsupported(self, header: RequestHeader) -> Reply:
+        """Reply to ApiVersions in version 0, so that the client can negotiate. Other APIs close the connection."""
         if header.api_key != ApiKey.API_VERSIONS:
             raise BadFrame(
-                f"api key {header.api_key} version {header.version} is not served (client {header.client_id})"
+                f"api key {header.api_key} version {header.version} is not supported (client {header.client_id})"
             )
         oldest = header._replace(version=0)
-        return _encoded(oldest, api_versions(0, ErrorCode.UNSUPPORTED_VERSION))
+        return _encode(oldest, api_versions(0, ErrorCode.UNSUPPORTED_VERSION))
 
 
-def _read(header: RequestHeader, frame: memoryview, position: int) -> RequestPayload | FetchRequest:
+def _decode(header: RequestHeader, frame: memoryview, position: int) -> RequestPayload | FetchRequest:
     if header.api_key == _FETCH:
         return decode_fetch(frame, position, header.version)
     return decode_control(header.api_key, header.version, frame[position:])
 
 
-def _is_long(answer: Mapping[str, object] | ResponsePayload) -> bool:
-    if not isinstance(answer, Mapping):
+def _is_large(response: Mapping[str, object] | ResponsePayload) -> bool:
+    if not isinstance(response, Mapping):
         return False
-    rows = [row for value in answer.values() if isinstance(value, (list, tuple)) for row in value]
-    below = [value for row in rows if isinstance(row, Mapping) for value in row.values()]
-    return len(rows) + sum(len(value) for value in below if isinstance(value, (list, tuple))) > LONG_ROWS
+    rows = [row for value in response.values() if isinstance(value, (list, tuple)) for row in value]
+    nested = [value for row in rows if isinstance(row, Mapping) for value in row.values()]
+    return len(rows) + sum(len(value) for value in nested if isinstance(value, (list, tuple))) > LONG_ROWS
 
 
-def _encoded(header: RequestHeader, answer: Mapping[str, object] | ResponsePayload) -> bytes:
-    if isinstance(answer, Mapping):
-        answer = make_response(header.api_key, header.version, **answer)
-    return encode_control(header.correlation_id, header.version, answer)
+def _encode(header: RequestHeader, response: Mapping[str, object] | ResponsePayload) -> bytes:
+    if isinstance(response, Mapping):
+        response = make_response(header.api_key, header.version, **response)
+    return encode_control(header.correlation_id, header.version, response)

@@ -1,4 +1,4 @@
-"""A listening socket and what it asks of who comes in: sockets are accepted here, `server` welcomes them."""
+"""The listening socket: accepts connections and passes them to the server."""
 
 import asyncio
 import errno
@@ -14,15 +14,15 @@ from tierd.broker.tls.contexts import TlsSide
 log = logging.getLogger(__name__)
 
 _KEEPALIVE = {socket.TCP_KEEPIDLE: 60, socket.TCP_KEEPINTVL: 15, socket.TCP_KEEPCNT: 4}
-"""Seconds and tries until a silent peer that is no more is noticed."""
+"""Seconds and probe count until a dead peer is detected."""
 _BACKLOG = 1024
-_ACCEPTS_A_TURN = 64
+_ACCEPTS_PER_YIELD = 64
 _OUT_OF_DESCRIPTORS = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 
 
 @dataclass(frozen=True, slots=True)
 class Entrance:
-    """A listener, as far as its connections are concerned."""
+    """The name of a listener and its TLS and SASL configuration."""
 
     name: str
     tls: TlsSide | None = None
@@ -32,23 +32,23 @@ class Entrance:
 PLAIN = Entrance("PLAINTEXT")
 
 Advertised = Callable[[str], tuple[str, int]]
-"""What clients of the listener of this name are told to connect to."""
+"""Returns the advertised host and port for a listener name."""
 
 Welcome = Callable[[socket.socket, str, int, Entrance], None]
-"""A socket, the address and port of its peer, and where it came in."""
+"""Takes an accepted socket, the peer's address and port, and the listener."""
 
 
 class Door:
-    """One listening socket. Loop thread only."""
+    """One listening socket. Event loop thread only."""
 
-    def __init__(self, entrance: Entrance, welcome: Welcome) -> None:
-        self._entrance = entrance
-        self._welcome = welcome
+    def __init__(self, security: Entrance, on_accept: Welcome) -> None:
+        self._security = security
+        self._on_accept = on_accept
         self._loop = asyncio.get_running_loop()
         self._listener: socket.socket | None = None
 
     def open(self, host: str, port: int) -> tuple[str, int]:
-        """Bind and accept; give the real address. Raises StartRefused when the address is taken or not ours."""
+        """Start listening and return the bound address. Raise StartRefused if it is in use or not local."""
         try:
             family, kind, proto, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
             listener = socket.socket(family, kind, proto)
@@ -56,7 +56,7 @@ class Door:
             raise StartRefused(f"cannot listen on {host}:{port}: {error}") from error
         try:
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            _set_for_clients(listener)
+            _set_client_options(listener)
             listener.setblocking(False)
             listener.bind(address)
             listener.listen(_BACKLOG)
@@ -76,7 +76,7 @@ class Door:
 
     def _accept(self) -> None:
         assert self._listener is not None
-        for _ in range(_ACCEPTS_A_TURN):
+        for _ in range(_ACCEPTS_PER_YIELD):
             try:
                 sock, address = self._listener.accept()
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
@@ -86,22 +86,22 @@ class Door:
                     raise
                 self._pause(error)
                 return
-            self._welcome(sock, address[0], address[1], self._entrance)
+            self._on_accept(sock, address[0], address[1], self._security)
 
     def _pause(self, error: OSError) -> None:
-        """Without descriptors the pending connection stays readable: look again in a second instead of spinning."""
-        log.error("cannot accept connections", extra={"why": str(error), "listener": self._entrance.name})
+        """Without file descriptors the socket stays readable, so stop polling it for a second instead of spinning."""
+        log.error("cannot accept connections", extra={"why": str(error), "listener": self._security.name})
         assert self._listener is not None
         self._loop.remove_reader(self._listener.fileno())
-        self._loop.call_later(1.0, self._accept_again)
+        self._loop.call_later(1.0, self._resume)
 
-    def _accept_again(self) -> None:
+    def _resume(self) -> None:
         if self._listener is not None:
             self._loop.add_reader(self._listener.fileno(), self._accept)
 
 
-def _set_for_clients(listener: socket.socket) -> None:
-    """What accepted sockets take over from the listener."""
+def _set_client_options(listener: socket.socket) -> None:
+    """Accepted sockets inherit these options from the listening socket."""
     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for option, value in _KEEPALIVE.items():

@@ -1,4 +1,4 @@
-"""What storage refuses, in the protocol's words: the table of storage/ENGINE.md, "Append"."""
+"""Maps storage exceptions to Kafka error codes (see "Append" in storage/ENGINE.md)."""
 
 from tierd.base.errors import CorruptFile, DiskFull, TierdError, WorkerGone
 from tierd.storage.errors import (
@@ -39,17 +39,17 @@ _CODES: dict[type[Exception], ErrorCode] = {
     OSError: ErrorCode.KAFKA_STORAGE_ERROR,
 }
 _LOG_START_UNKNOWN = (CorruptBatch, BatchTooLarge, DiskFull, StorageFailed, CorruptFile)
-"""Refused before the partition was looked at, as in Kafka's answers: log start -1."""
-_SHOWN = 3
+"""For these errors Kafka reports log start offset -1, because it rejects the batch before reading the partition."""
+_MAX_ERRORS_SHOWN = 3
 
 
 def code_of(error: TierdError | OSError) -> ErrorCode:
-    """The code of the error's class or of the nearest class it derives from."""
+    """Return the code of the error's class or of its nearest base class."""
     return next((_CODES[kind] for kind in type(error).__mro__ if kind in _CODES), ErrorCode.UNKNOWN_SERVER_ERROR)
 
 
 def refused(partition: int, error: TierdError, log_start: int) -> PartitionProduced:
-    """The answer for a partition whose append failed with *error*."""
+    """Return the Produce response entry for a partition whose append failed."""
     errors = [RecordError(bad.batch_index, bad.message) for bad in getattr(error, "record_errors", ())]
     return PartitionProduced(
         partition,
@@ -61,7 +61,9 @@ def refused(partition: int, error: TierdError, log_start: int) -> PartitionProdu
 
 
 def _summary(errors: list[RecordError]) -> str:
-    shown = ", ".join(f"RecordError(batchIndex={bad.index}, message='{bad.message}')" for bad in errors[:_SHOWN])
+    shown = ", ".join(
+        f"RecordError(batchIndex={bad.index}, message='{bad.message}')" for bad in errors[:_MAX_ERRORS_SHOWN]
+    )
     return (
         f"One or more records have been rejected due to {len(errors)} record errors in total, and only showing "
         f"the first three errors at most: [{shown}]"

@@ -1,4 +1,4 @@
-"""Fetch: local batches at once on the loop, remote ones through the tierer, long polls that an append wakes."""
+"""The Fetch handler: reads local batches on the event loop and remote ones through the tierer, with long polling."""
 
 import asyncio
 from typing import NamedTuple
@@ -24,13 +24,13 @@ from tierd.wire.header import RequestHeader
 from tierd.wire.primitives import TopicKey
 
 REMOTE_WAIT_MS = 500
-"""A read from the bucket is waited for this long even when the client's own max wait is shorter (Kafka's default)."""
+"""Minimum wait for a remote read, even if the client's max wait is shorter (Kafka's default)."""
 REMOTE_BESIDE_LOCAL_MS = 50
-"""... and this long when local data is there to be sent."""
+"""Maximum wait for a remote read when enough local data is ready to send."""
 
 
 class Given(NamedTuple):
-    """What an answer says, but for the records."""
+    """The contents of a Fetch response, without the records."""
 
     topics: list[tuple[TopicKey, list[PartitionFetched]]]
     session_id: int = 0
@@ -38,7 +38,7 @@ class Given(NamedTuple):
 
 
 class Fetch:
-    """The handler of the Fetch API."""
+    """Event loop thread only."""
 
     def __init__(
         self,
@@ -53,16 +53,16 @@ class Fetch:
         self._reads = reads
         self._counters = counters
         self._sessions = sessions
-        self._pass = FetchPass(partitions, reads, counters)
+        self._reader = FetchPass(partitions, reads, counters)
         self.room = FetchRoom()
         self._stopping = False
 
     def __call__(self, header: RequestHeader, frame: memoryview, position: int, connection: Connection) -> Answer:
         request = decode_fetch(frame, position, header.version)
-        connection.fetched = self._learnt(header, frame, position, request)
+        connection.fetched = self._fast_path_for(header, frame, position, request)
         return self.answer(header, request)
 
-    def _learnt(
+    def _fast_path_for(
         self, header: RequestHeader, frame: memoryview, position: int, request: FetchRequest
     ) -> FetchAgain | None:
         shape = learn(frame, header, position, request)
@@ -77,110 +77,113 @@ class Fetch:
         )
 
     def answer(self, header: RequestHeader, request: FetchRequest) -> Answer:
-        asked = self._sessions.open(header.version, request)
-        if asked.error:
-            return encode_fetch_response(header.correlation_id, header.version, [], error=asked.error)[0]
+        context = self._sessions.open(header.version, request)
+        if context.error:
+            return encode_fetch_response(header.correlation_id, header.version, [], error=context.error)[0]
         if self._authorizer is not None:
-            asked = self._held_to_rules(asked, self._authorizer.asking(header))
-        if asked.request.rows > ROWS_A_TURN:
-            return self._wait(header, asked)
-        done = self._pass.once(asked)
-        if not done.remote and (self._enough(done, asked) or request.max_wait_ms <= 0):
-            return self._reply(header, asked, done)
-        # A task that is cancelled before its first step could not give back what it was handed: it looks again itself.
-        done.release()
-        return self._wait(header, asked)
+            context = self._authorize(context, self._authorizer.asking(header))
+        if context.request.rows > ROWS_A_TURN:
+            return self._handle_async(header, context)
+        read_pass = self._reader.once(context)
+        if not read_pass.remote and (self._is_complete(read_pass, context) or request.max_wait_ms <= 0):
+            return self._reply(header, context, read_pass)
+        # A task that is cancelled before it starts cannot release slices, so release them here and let it read again.
+        read_pass.release()
+        return self._handle_async(header, context)
 
-    def _held_to_rules(self, asked: Asked, asking: Asking) -> Asked:
-        """Only brokers get a session in the place of others'; who merely says it is one is as all others."""
-        request = asked.request
-        if asked.makes and request.replica_id is not None and not asking.cluster(Operation.CLUSTER_ACTION, quiet=True):
+    def _authorize(self, context: Asked, asking: Asking) -> Asked:
+        """Attach the read ACL check. A replica id gives session priority only with the CLUSTER_ACTION permission."""
+        request = context.request
+        if (
+            context.makes
+            and request.replica_id is not None
+            and not asking.cluster(Operation.CLUSTER_ACTION, quiet=True)
+        ):
             request = request._replace(replica_id=None)
-        return asked._replace(request=request, may_read=asking.reads)
+        return context._replace(request=request, may_read=asking.reads)
 
     def stop(self) -> None:
-        """Answer waiting fetches with what there is, now and from now on."""
+        """Make waiting and future fetches respond immediately with the data that is available."""
         self._stopping = True
         for partition in (*self._partitions, *self._partitions.read_only):
             partition.wake()
 
-    def _enough(self, done: Round, asked: Asked) -> bool:
-        request = asked.request
-        return done.failed or done.got_bytes >= request.min_bytes or self._stopping or not request.topics
+    def _is_complete(self, read_pass: Round, context: Asked) -> bool:
+        request = context.request
+        return read_pass.failed or read_pass.got_bytes >= request.min_bytes or self._stopping or not request.topics
 
-    # Waiting.
-
-    async def _wait(self, header: RequestHeader, asked: Asked) -> Reply:
-        rows = asked.request.rows
+    async def _handle_async(self, header: RequestHeader, context: Asked) -> Reply:
+        rows = context.request.rows
         if rows <= ROWS_A_TURN:
-            return await self._waited(header, asked)
+            return await self._wait_and_reply(header, context)
         await self.room.enter(rows)
         try:
-            return await self._waited(header, asked)
+            return await self._wait_and_reply(header, context)
         finally:
             self.room.leave(rows)
 
-    async def _waited(self, header: RequestHeader, asked: Asked) -> Reply:
-        begun, request = asyncio.get_running_loop().time(), asked.request
-        done = await self._pass.in_turns(asked)
-        if done.remote:
+    async def _wait_and_reply(self, header: RequestHeader, context: Asked) -> Reply:
+        started_s, request = asyncio.get_running_loop().time(), context.request
+        read_pass = await self._reader.in_turns(context)
+        if read_pass.remote:
             try:
-                await self._read_remote(asked, done, begun)
+                await self._read_remote(context, read_pass, started_s)
             except BaseException:
-                done.release()
+                read_pass.release()
                 raise
-        elif request.max_wait_ms > 0 and not self._enough(done, asked):
-            done = await self._poll(asked, done, begun + request.max_wait_ms / 1000)
-        given = self._settled(header, asked, done)
-        if sum([len(rows) for _, rows in given.topics]) <= ROWS_A_TURN:
-            return self._with_records(_encoded(header, given), done)
+        elif request.max_wait_ms > 0 and not self._is_complete(read_pass, context):
+            read_pass = await self._poll(context, read_pass, started_s + request.max_wait_ms / 1000)
+        result = self._build_result(header, context, read_pass)
+        if sum([len(rows) for _, rows in result.topics]) <= ROWS_A_TURN:
+            return self._with_records(_encode(header, result), read_pass)
         try:
-            chunks = await asyncio.to_thread(_encoded, header, given)
+            chunks = await asyncio.to_thread(_encode, header, result)
         except BaseException:
-            done.release()
+            read_pass.release()
             raise
-        return self._with_records(chunks, done)
+        return self._with_records(chunks, read_pass)
 
-    async def _poll(self, asked: Asked, done: Round, deadline: float) -> Round:
-        """Pass again on every wake-up until there is enough or the time is over; nothing is held while waiting."""
+    async def _poll(self, context: Asked, read_pass: Round, deadline: float) -> Round:
+        """Read again on each wakeup until there is enough data or the deadline passes. Holds no slices while
+        waiting."""
         event = asyncio.Event()
-        if asked.request.rows > ROWS_A_TURN:
+        if context.request.rows > ROWS_A_TURN:
             event.set()  # Something may have been appended during the long pass.
-        watched = self._pass.watched(asked)
+        watched = self._reader.watched(context)
         for partition in watched:
             partition.wait(event.set)
-        over = False
+        expired = False
 
         def expire() -> None:
-            nonlocal over  # Asked instead of the clock: a timer may fire a little early, and only once.
-            over = True
+            nonlocal expired  # Use a flag, not the clock: the timer may fire slightly early, and it fires only once.
+            expired = True
             event.set()
 
         timer = asyncio.get_running_loop().call_at(deadline, expire)
-        if asked.request.rows > ROWS_A_TURN:
+        if context.request.rows > ROWS_A_TURN:
             self.room.idle(expire)
         try:
-            while not (over or done.remote or self._enough(done, asked)):
-                done.release()
+            while not (expired or read_pass.remote or self._is_complete(read_pass, context)):
+                read_pass.release()
                 await event.wait()
-                event.clear()  # What is appended during a long pass calls for one more.
-                done = await self._pass.in_turns(asked)
-            return done
+                event.clear()  # An append during a long pass sets the event again.
+                read_pass = await self._reader.in_turns(context)
+            return read_pass
         finally:
             timer.cancel()
             self.room.busy(expire)
             for partition in watched:
                 partition.forget(event.set)
 
-    async def _read_remote(self, asked: Asked, done: Round, begun: float) -> None:
-        """Read what the pass planned, all at once; whatever is not there in time stays empty and lands in the cache."""
+    async def _read_remote(self, context: Asked, read_pass: Round, started_s: float) -> None:
+        """Run the planned remote reads concurrently. A late read leaves its partition empty and fills the cache."""
         assert self._reads is not None
-        request = asked.request
+        request = context.request
         wait_ms = max(request.max_wait_ms, REMOTE_WAIT_MS)
-        if done.got_bytes >= request.min_bytes and done.got_bytes > 0:
+        if read_pass.got_bytes >= request.min_bytes and read_pass.got_bytes > 0:
             wait_ms = min(wait_ms, REMOTE_BESIDE_LOCAL_MS)
-        tasks = [(place, want, self._reads.begin(want)) for *place, want in done.remote]
-        deadline = begun + wait_ms / 1000
+        tasks = [(slot, want, self._reads.begin(want)) for *slot, want in read_pass.remote]
+        deadline = started_s + wait_ms / 1000
         try:
             await until(deadline, [task for _, _, task in tasks])
         except asyncio.CancelledError:
@@ -188,54 +191,52 @@ class Fetch:
                 self._reads.leave(want, task)
             raise
         committed = request.isolation == 1
-        unanswered = False
+        unavailable = False
         for (topic, index), want, task in tasks:
-            done.left_bytes += want.max_bytes
+            read_pass.left_bytes += want.max_bytes
             if not task.done():
                 self._reads.leave(want, task)
                 continue
             wanted = request.topics[topic][1][index]
-            row = self._pass.landed(done, (topic, index), want, wanted, committed, task)
-            unanswered = unanswered or row is None
+            row = self._reader.landed(read_pass, (topic, index), want, wanted, committed, task)
+            unavailable = unavailable or row is None
             if row is not None:
-                done.rows[topic][index] = row
-        if unanswered and not self._enough(done, asked):
-            # Refused at once: an empty answer now would only make the client ask again at once.
-            await until(begun + request.max_wait_ms / 1000, [])
+                read_pass.rows[topic][index] = row
+        if unavailable and not self._is_complete(read_pass, context):
+            # The read failed immediately. Delay the empty response, or the client would retry in a tight loop.
+            await until(started_s + request.max_wait_ms / 1000, [])
 
-    # Answering.
+    def _reply(self, header: RequestHeader, context: Asked, read_pass: Round) -> Reply:
+        return self._with_records(_encode(header, self._build_result(header, context, read_pass)), read_pass)
 
-    def _reply(self, header: RequestHeader, asked: Asked, done: Round) -> Reply:
-        return self._with_records(_encoded(header, self._settled(header, asked, done)), done)
-
-    def _settled(self, header: RequestHeader, asked: Asked, done: Round) -> Given:
-        """What the answer says: in a session only what has changed."""
-        request, session = asked.request, asked.session
-        topics = [(topic, rows) for (topic, _), rows in zip(request.topics, done.rows, strict=True)]
+    def _build_result(self, header: RequestHeader, context: Asked, read_pass: Round) -> Given:
+        """Build the result and update the fetch session. An incremental response lists only changed partitions."""
+        request, session = context.request, context.session
+        topics = [(topic, rows) for (topic, _), rows in zip(request.topics, read_pass.rows, strict=True)]
         if session is None:
-            if not asked.makes:
+            if not context.makes:
                 return Given(topics)
-            answers = {(topic, row.partition): row for topic, rows in topics for row in rows}
-            return Given(topics, self._sessions.make(header.version, request, answers))
-        if session.epoch != asked.epoch:
-            done.release()
+            responses = {(topic, row.partition): row for topic, rows in topics for row in rows}
+            return Given(topics, self._sessions.make(header.version, request, responses))
+        if session.epoch != context.epoch:
+            read_pass.release()
             return Given([], session.id, ErrorCode.INVALID_FETCH_SESSION_EPOCH)
         changed = [(topic, [row for row in rows if session.note(topic, row)]) for topic, rows in topics]
         return Given([(topic, rows) for topic, rows in changed if rows], session.id)
 
-    def _with_records(self, chunks: list[bytes], done: Round) -> Reply:
-        if not done.slices:
+    def _with_records(self, chunks: list[bytes], read_pass: Round) -> Reply:
+        if not read_pass.slices:
             return chunks[0]
-        self._counters.fetched_bytes += done.got_bytes
+        self._counters.fetched_bytes += read_pass.got_bytes
         reply: list[bytes | LogSlice] = []
-        for chunk, place in zip(chunks, sorted(done.slices), strict=False):
+        for chunk, slot in zip(chunks, sorted(read_pass.slices), strict=False):
             reply.append(chunk)
-            reply.append(done.slices[place])
+            reply.append(read_pass.slices[slot])
         reply.append(chunks[-1])
         return reply
 
 
-def _encoded(header: RequestHeader, given: Given) -> list[bytes]:
+def _encode(header: RequestHeader, result: Given) -> list[bytes]:
     return encode_fetch_response(
-        header.correlation_id, header.version, given.topics, error=given.error, session_id=given.session_id
+        header.correlation_id, header.version, result.topics, error=result.error, session_id=result.session_id
     )

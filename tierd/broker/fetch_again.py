@@ -1,7 +1,6 @@
-"""The short way for a fetch like the one before it on its connection: one partition, onwards, data there at once.
+"""Fast path for a Fetch that repeats the previous one on its connection: one partition, with local data available.
 
-Whatever is not so plain (nothing to send, another tier, an error) is left to the usual way (`fetch`), which then meets
-it itself.
+Every other case (no data, remote data, an error) falls back to the normal handler, which detects it again.
 """
 
 from tierd.base.errors import TierdError
@@ -16,11 +15,11 @@ from tierd.storage.view import LogSlice
 from tierd.wire.fetch import FetchPartition
 from tierd.wire.fetch_shape import TAIL, FetchShape
 
-_NO_SESSION = -1  # the epoch of a request that neither has nor wants a session
+_NO_SESSION = -1  # The session epoch of a sessionless request.
 
 
 class FetchAgain:
-    """What a connection asks for again and again. Loop thread only."""
+    """Holds the request shape and the partition of one connection's repeated Fetch. Event loop thread only."""
 
     __slots__ = (
         "_authorizer",
@@ -28,8 +27,8 @@ class FetchAgain:
         "_counters",
         "_epoch",
         "_key",
-        "_least_bytes",
-        "_most_bytes",
+        "_max_bytes",
+        "_min_bytes",
         "_partition",
         "_sessions",
         "_shape",
@@ -51,36 +50,36 @@ class FetchAgain:
         self._counters = counters
         self._authorizer = authorizer
         self._epoch = want.current_leader_epoch
-        self._least_bytes = max(request.min_bytes, 1)
-        self._most_bytes = min(want.max_bytes, request.max_bytes)
+        self._min_bytes = max(request.min_bytes, 1)
+        self._max_bytes = min(want.max_bytes, request.max_bytes)
         self._committed = request.isolation == 1
 
     def answer(self, frame: memoryview, session: Session) -> Reply | None:
-        """The answer to *frame*; None when the usual way must decide."""
+        """Return the response, or None if the request must take the normal path."""
         shape = self._shape
-        asked = shape.match(frame)
-        if asked is None or not self._served(session):
+        matched = shape.match(frame)
+        if matched is None or not self._can_serve(session):
             return None
-        known = None
-        _, session_id, session_epoch, offset = asked
+        fetch_session = None
+        _, session_id, session_epoch, offset = matched
         if session_id or session_epoch != _NO_SESSION:
-            known = self._sessions.alone(session_id, session_epoch, self._key)
-            if known is None:
+            fetch_session = self._sessions.alone(session_id, session_epoch, self._key)
+            if fetch_session is None:
                 return None
-        logged = self._partition.log
-        found = self._read(logged, offset)
-        if found is None:
+        local_log = self._partition.log
+        records = self._read(local_log, offset)
+        if records is None:
             return None
-        length, high, start = found.length, logged.high_watermark, logged.log_start
+        length, high, start = records.length, local_log.high_watermark, local_log.log_start
         self._counters.fetched_bytes += length
-        if known is not None:
+        if fetch_session is not None:
             want = shape.want
-            now = tuple.__new__(FetchPartition, (want[0], offset, *want[2:]))
-            self._sessions.answered(known, self._key, now, high, start)
-        aborted = found.aborted if self._committed else None
-        return [shape.answer(asked, session_id, high, logged.last_stable, start, aborted, length), found, TAIL]
+            updated = tuple.__new__(FetchPartition, (want[0], offset, *want[2:]))
+            self._sessions.answered(fetch_session, self._key, updated, high, start)
+        aborted = records.aborted if self._committed else None
+        return [shape.answer(matched, session_id, high, local_log.last_stable, start, aborted, length), records, TAIL]
 
-    def _served(self, session: Session) -> bool:
+    def _can_serve(self, session: Session) -> bool:
         partition, authorizer = self._partition, self._authorizer
         if partition.deleted or partition.offline:
             return False
@@ -88,15 +87,15 @@ class FetchAgain:
             return False
         return self._epoch is None or self._epoch == partition.log.leader_epoch
 
-    def _read(self, logged: Log, offset: int) -> LogSlice | None:
-        """What answers the request; None when that is not enough, or not here."""
-        if not logged.local_start <= offset < logged.high_watermark:
+    def _read(self, local_log: Log, offset: int) -> LogSlice | None:
+        """Return the records, or None if they are not local or are fewer than min bytes."""
+        if not local_log.local_start <= offset < local_log.high_watermark:
             return None
         try:
-            found = logged.read(offset, self._most_bytes, committed=self._committed)
+            records = local_log.read(offset, self._max_bytes, committed=self._committed)
         except (TierdError, OSError):
             return None
-        if found.length >= self._least_bytes:
-            return found
-        found.release()
+        if records.length >= self._min_bytes:
+            return records
+        records.release()
         return None

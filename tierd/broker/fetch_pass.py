@@ -1,7 +1,7 @@
-"""One pass over the partitions of a fetch: what can be answered now, what the bucket must be asked for.
+"""Reads the partitions of a Fetch request: takes the local data and plans the remote reads.
 
-One byte budget over both tiers; the first batch of the first partition that has data always comes whole. An error of
-one partition stays there.
+One byte budget covers both tiers. The first batch of the first partition with data is returned even if it exceeds the
+budget. An error affects only its own partition.
 """
 
 import asyncio
@@ -21,260 +21,268 @@ from tierd.wire.fetch import FetchPartition, PartitionFetched
 from tierd.wire.primitives import TopicKey
 
 MOST_REMOTE = 16
-"""Partitions that one request reads from the bucket at a time; the next one asks for the others."""
+"""Per request. Further remote partitions are left for the next request."""
 ROWS_A_TURN = 100
-"""Partitions of one request looked at before others get their turn."""
 
 
 @dataclass(slots=True)
 class Round:
-    """One pass over the partitions of a request: what can be answered now."""
+    """The result of one pass over the partitions of a request."""
 
     left_bytes: int
     rows: list[list[PartitionFetched]] = field(default_factory=list)
     slices: dict[tuple[int, int], LogSlice] = field(default_factory=dict)
-    """Records by place in `rows`."""
+    """The records, by (topic, partition) position in `rows`."""
     remote: list[tuple[int, int, RemoteWant]] = field(default_factory=list)
-    """Places whose data is in the bucket, and what to read; their bytes are taken off `left_bytes` at once."""
+    """The position and request of each planned remote read. Its bytes are deducted from the budget in advance."""
     tried: int = 0
-    """Reads begun although the bucket is away."""
+    """Reads started although the bucket is unavailable, to detect its recovery."""
     got_bytes: int = 0
     failed: bool = False
 
-    def put(self, place: tuple[int, int], row: PartitionFetched, found: LogSlice) -> None:
-        topic, index = place
+    def put(self, slot: tuple[int, int], row: PartitionFetched, records: LogSlice) -> None:
+        topic, index = slot
         self.rows[topic][index] = row
-        self.slices[place] = found
-        self.got_bytes += found.length
-        self.left_bytes -= found.length
+        self.slices[slot] = records
+        self.got_bytes += records.length
+        self.left_bytes -= records.length
 
     def release(self) -> None:
-        for found in self.slices.values():
-            found.release()
+        for records in self.slices.values():
+            records.release()
         self.slices.clear()
 
 
 class FetchPass:
-    """Looks at partitions. Loop thread only."""
+    """Event loop thread only."""
 
     def __init__(self, partitions: Partitions, reads: RemoteReads | None, counters: Counters) -> None:
         self._partitions = partitions
         self._reads = reads
         self._counters = counters
 
-    def once(self, asked: Asked) -> Round:
-        request = asked.request
-        done = Round(request.max_bytes)
+    def once(self, context: Asked) -> Round:
+        request = context.request
+        state = Round(request.max_bytes)
         for topic, (_, wanted) in enumerate(request.topics):
-            done.rows.append([])
-            self._pass_some(done, topic, wanted, asked)
-        return done
+            state.rows.append([])
+            self._read_partitions(state, topic, wanted, context)
+        return state
 
-    async def in_turns(self, asked: Asked) -> Round:
-        """The same, in turns when there is very much to look at."""
-        request = asked.request
+    async def in_turns(self, context: Asked) -> Round:
+        """Like `read_all`, but yield to the event loop if there are many partitions."""
+        request = context.request
         if request.rows <= ROWS_A_TURN:
-            return self.once(asked)
-        done = Round(request.max_bytes)
+            return self.once(context)
+        state = Round(request.max_bytes)
         handled = 0
         try:
             for topic, (_, wanted) in enumerate(request.topics):
-                done.rows.append([])
+                state.rows.append([])
                 for at in range(0, len(wanted), ROWS_A_TURN):
-                    some = wanted[at : at + ROWS_A_TURN]
-                    self._pass_some(done, topic, some, asked)
-                    handled += len(some)
+                    chunk = wanted[at : at + ROWS_A_TURN]
+                    self._read_partitions(state, topic, chunk, context)
+                    handled += len(chunk)
                     if handled >= ROWS_A_TURN:
                         handled = 0
                         await asyncio.sleep(0)
         except BaseException:
-            done.release()
+            state.release()
             raise
-        return done
+        return state
 
-    def watched(self, asked: Asked) -> list[Partition]:
-        """The partitions that are there."""
+    def watched(self, context: Asked) -> list[Partition]:
         return [
             partition
-            for topic, wanted in asked.request.topics
+            for topic, wanted in context.request.topics
             if (name := self._partitions.topic_name(topic)) is not None
             for want in wanted
             if (partition := self._partitions.get(name, want.partition)) is not None
         ]
 
-    def _pass_some(self, done: Round, topic: int, wanted: Sequence[FetchPartition], asked: Asked) -> None:
-        rows = done.rows[topic]
-        key = asked.request.topics[topic][0]
+    def _read_partitions(self, state: Round, topic: int, wanted: Sequence[FetchPartition], context: Asked) -> None:
+        rows = state.rows[topic]
+        key = context.request.topics[topic][0]
         name = self._partitions.topic_name(key)
         if name is None:
-            done.failed = True
-            rows += [PartitionFetched(want.partition, self._unknown(key, want.partition, asked)) for want in wanted]
+            state.failed = True
+            rows += [
+                PartitionFetched(want.partition, self._unknown_id_error(key, want.partition, context))
+                for want in wanted
+            ]
             return
-        if asked.may_read is not None and not asked.may_read(name):
-            done.failed = True
+        if context.may_read is not None and not context.may_read(name):
+            state.failed = True
             rows += [PartitionFetched(want.partition, ErrorCode.TOPIC_AUTHORIZATION_FAILED) for want in wanted]
             return
         for want in wanted:
             partition = self._partitions.get(name, want.partition)
-            place = (topic, len(rows))
+            slot = (topic, len(rows))
             rows.append(_EMPTY)
             if partition is None:
-                done.failed = True
+                state.failed = True
                 rows[-1] = PartitionFetched(want.partition, self._partitions.missing(name, want.partition))
             else:
-                rows[-1] = self._read(done, place, partition, want, asked.request.isolation == 1)
+                rows[-1] = self._read(state, slot, partition, want, context.request.isolation == 1)
 
-    def _unknown(self, key: TopicKey, index: int, asked: Asked) -> ErrorCode:
-        """What is said of a partition whose topic's id nobody knows; in a session it may have known its name."""
-        cached = None if asked.session is None else asked.session.partitions.get((key, index))
+    def _unknown_id_error(self, key: TopicKey, index: int, context: Asked) -> ErrorCode:
+        """Return the error code for an unknown topic id. The fetch session may remember the topic's name."""
+        cached = None if context.session is None else context.session.partitions.get((key, index))
         if cached is None or cached.name is None:
             return ErrorCode.UNKNOWN_TOPIC_ID
-        if asked.may_read is not None and not asked.may_read(cached.name):
+        if context.may_read is not None and not context.may_read(cached.name):
             return ErrorCode.TOPIC_AUTHORIZATION_FAILED
-        anew = self._partitions.get(cached.name, index) is not None
-        return ErrorCode.INCONSISTENT_TOPIC_ID if anew else ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+        recreated = self._partitions.get(cached.name, index) is not None
+        return ErrorCode.INCONSISTENT_TOPIC_ID if recreated else ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
 
     def _read(
-        self, done: Round, place: tuple[int, int], partition: Partition, want: FetchPartition, committed: bool
+        self, state: Round, slot: tuple[int, int], partition: Partition, want: FetchPartition, committed: bool
     ) -> PartitionFetched:
-        refusal = _refusal(partition, want)
-        if refusal:
-            done.failed = True
-            return PartitionFetched(want.partition, refusal)
-        logged = partition.log
-        if want.offset < logged.local_start and self._reads is not None:
-            return self._plan_remote(done, place, partition, want, committed)
-        if done.left_bytes <= 0 and (done.got_bytes > 0 or done.remote):
+        error_code = _check_partition(partition, want)
+        if error_code:
+            state.failed = True
+            return PartitionFetched(want.partition, error_code)
+        local_log = partition.log
+        if want.offset < local_log.local_start and self._reads is not None:
+            return self._plan_remote(state, slot, partition, want, committed)
+        if state.left_bytes <= 0 and (state.got_bytes > 0 or state.remote):
             return _row(partition, want, committed, None)
         try:
-            found = logged.read(want.offset, min(want.max_bytes, done.left_bytes), committed=committed)
+            records = local_log.read(want.offset, min(want.max_bytes, state.left_bytes), committed=committed)
         except Repairing:
-            return _row(partition, want, committed, None)  # the partition wakes whoever waits
+            return _row(partition, want, committed, None)  # The partition wakes its waiters after the repair.
         except OffsetOutOfRange:
-            # Not out of range of the whole log (see _refusal): the bucket has it, but none was given to this daemon.
-            done.failed = True
+            # The offset is within the log, so it is in remote storage, but no bucket is configured.
+            state.failed = True
             return PartitionFetched(want.partition, ErrorCode.KAFKA_STORAGE_ERROR)
         except (TierdError, OSError) as error:
-            return self._unreadable(done, partition, want, error)
-        return self._include(done, place, partition, want, committed, found)
+            return self._read_error(state, partition, want, error)
+        return self._include(state, slot, partition, want, committed, records)
 
-    def _unreadable(
-        self, done: Round, partition: Partition, want: FetchPartition, error: TierdError | OSError
+    def _read_error(
+        self, state: Round, partition: Partition, want: FetchPartition, error: TierdError | OSError
     ) -> PartitionFetched:
-        done.failed = True
+        state.failed = True
         code = self._partitions.met(partition, error, "local read failed", at=want.offset)
         return PartitionFetched(want.partition, code)
 
     def _include(
         self,
-        done: Round,
-        place: tuple[int, int],
+        state: Round,
+        slot: tuple[int, int],
         partition: Partition,
         want: FetchPartition,
         committed: bool,
-        found: LogSlice,
+        records: LogSlice,
     ) -> PartitionFetched:
-        """Take *found* unless it breaks the budget; only the first data of a request may."""
-        if found.length == 0 or (done.got_bytes > 0 and found.length > min(want.max_bytes, done.left_bytes)):
-            found.release()
+        """Add *records* unless they exceed the budget, which only the first data of a response may do."""
+        if records.length == 0 or (state.got_bytes > 0 and records.length > min(want.max_bytes, state.left_bytes)):
+            records.release()
             return _row(partition, want, committed, None)
-        row = _row(partition, want, committed, found)
-        done.put(place, row, found)
+        row = _row(partition, want, committed, records)
+        state.put(slot, row, records)
         return row
 
     def _plan_remote(
-        self, done: Round, place: tuple[int, int], partition: Partition, want: FetchPartition, committed: bool
+        self, state: Round, slot: tuple[int, int], partition: Partition, want: FetchPartition, committed: bool
     ) -> PartitionFetched:
         assert self._reads is not None
         stop = partition.log.remote_end(want.offset, committed=committed)
         if want.offset >= stop:
-            return _row(partition, want, committed, None)  # another has yet to copy it: whoever waits is woken then
+            # Another broker has yet to upload it, which wakes the waiters.
+            return _row(partition, want, committed, None)
         if self._reads.away(partition):
-            # Still try, so that it is noticed when the bucket is back.
-            done.failed = True
-            if done.tried < MOST_REMOTE:
-                done.tried += 1
-                self._leave(RemoteWant(partition, want.offset, want.max_bytes, stop, committed))
+            # Start a read anyway, to detect when the bucket is available again.
+            state.failed = True
+            if state.tried < MOST_REMOTE:
+                state.tried += 1
+                self._probe(RemoteWant(partition, want.offset, want.max_bytes, stop, committed))
             return PartitionFetched(want.partition, ErrorCode.KAFKA_STORAGE_ERROR)
-        limit = max(min(want.max_bytes, done.left_bytes), 0)
-        if len(done.remote) < MOST_REMOTE and (limit > 0 or not (done.remote or done.got_bytes)):
-            done.remote.append((*place, RemoteWant(partition, want.offset, limit, stop, committed)))
-            done.left_bytes -= limit
+        limit = max(min(want.max_bytes, state.left_bytes), 0)
+        if len(state.remote) < MOST_REMOTE and (limit > 0 or not (state.remote or state.got_bytes)):
+            state.remote.append((*slot, RemoteWant(partition, want.offset, limit, stop, committed)))
+            state.left_bytes -= limit
         return _row(partition, want, committed, None)
 
-    def _leave(self, want: RemoteWant) -> None:
+    def _probe(self, want: RemoteWant) -> None:
         assert self._reads is not None
         self._reads.leave(want, self._reads.begin(want))
 
     def landed(
         self,
-        done: Round,
-        place: tuple[int, int],
+        state: Round,
+        slot: tuple[int, int],
         want: RemoteWant,
-        asked: FetchPartition,
+        wanted: FetchPartition,
         committed: bool,
         task: "asyncio.Task[LogSlice]",
     ) -> PartitionFetched | None:
-        """The row for a finished remote read; None when the bucket did not answer."""
+        """Return the response entry for a finished remote read, or None if the bucket was unavailable."""
         try:
-            found = task.result()
+            records = task.result()
         except RemoteUnavailable:
             return None
-        except (TierdError, OSError):  # `RemoteReads` has said it
-            done.failed = True
-            return PartitionFetched(asked.partition, ErrorCode.KAFKA_STORAGE_ERROR)
+        except (TierdError, OSError):  # Logged by RemoteReadManager.
+            state.failed = True
+            return PartitionFetched(wanted.partition, ErrorCode.KAFKA_STORAGE_ERROR)
         partition = want.partition
-        if found.length == 0 and want.stop > want.offset:
-            # Compacted away up to the seam: go on behind it.
-            found.release()
-            beyond = FetchPartition(asked.partition, want.stop, asked.max_bytes)
-            return self._read_beyond(done, place, partition, beyond, committed)
-        self._counters.fetched_remote_bytes += found.length
-        if committed and found.stop is not None:
-            # The bytes are in the bucket, but the marker that aborts them may still be on the disk only.
+        if records.length == 0 and want.stop > want.offset:
+            # Compaction removed all remote records from here on; continue at the first local offset.
+            records.release()
+            beyond = FetchPartition(wanted.partition, want.stop, wanted.max_bytes)
+            return self._read_beyond(state, slot, partition, beyond, committed)
+        self._counters.fetched_remote_bytes += records.length
+        if committed and records.stop is not None:
+            # The records are remote, but the marker that aborts them may still be only in the local log.
             try:
-                local = partition.log.aborted(asked.offset, found.stop)
+                local = partition.log.aborted(wanted.offset, records.stop)
             except Repairing:
-                found.release()
-                return _row(partition, asked, committed, None)
+                records.release()
+                return _row(partition, wanted, committed, None)
             except (TierdError, OSError) as error:
-                found.release()
-                return self._unreadable(done, partition, asked, error)
-            found.aborted = tuple(dict.fromkeys((*found.aborted, *local)))
-        return self._include(done, place, partition, asked, committed, found)
+                records.release()
+                return self._read_error(state, partition, wanted, error)
+            records.aborted = tuple(dict.fromkeys((*records.aborted, *local)))
+        return self._include(state, slot, partition, wanted, committed, records)
 
     def _read_beyond(
-        self, done: Round, place: tuple[int, int], partition: Partition, want: FetchPartition, committed: bool
+        self, state: Round, slot: tuple[int, int], partition: Partition, want: FetchPartition, committed: bool
     ) -> PartitionFetched:
         if want.offset < partition.log.local_start:
-            return _row(partition, want, committed, None)  # Evicted meanwhile: the next fetch finds it in the bucket.
-        return self._read(done, place, partition, want, committed)
+            return _row(partition, want, committed, None)  # Evicted meanwhile; the next fetch reads it from the bucket.
+        return self._read(state, slot, partition, want, committed)
 
 
 _EMPTY = PartitionFetched(-1)
 
 
-def _refusal(partition: Partition, want: FetchPartition) -> ErrorCode:
+def _check_partition(partition: Partition, want: FetchPartition) -> ErrorCode:
     if partition.deleted:
         return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
     if partition.offline:
         return ErrorCode.KAFKA_STORAGE_ERROR
-    logged = partition.log
-    known = want.current_leader_epoch
+    local_log = partition.log
+    client_epoch = want.current_leader_epoch
     # A log without batches, or with only v0 and v1 messages, has epoch -1. librdkafka then sends epoch 0.
-    if known is not None and known != logged.leader_epoch and known != max(logged.leader_epoch, 0):
-        return ErrorCode.FENCED_LEADER_EPOCH if known < logged.leader_epoch else ErrorCode.UNKNOWN_LEADER_EPOCH
-    if not logged.log_start <= want.offset <= logged.log_end:
-        # As a follower of Kafka's answers (KIP-392): out of range would make the consumer forget where it is.
-        not_yet = want.offset > logged.log_end and logged.may_lag
+    if (
+        client_epoch is not None
+        and client_epoch != local_log.leader_epoch
+        and client_epoch != max(local_log.leader_epoch, 0)
+    ):
+        return (
+            ErrorCode.FENCED_LEADER_EPOCH if client_epoch < local_log.leader_epoch else ErrorCode.UNKNOWN_LEADER_EPOCH
+        )
+    if not local_log.log_start <= want.offset <= local_log.log_end:
+        # Respond like a Kafka follower (KIP-392): OFFSET_OUT_OF_RANGE would reset the consumer's position.
+        not_yet = want.offset > local_log.log_end and local_log.may_lag
         return ErrorCode.OFFSET_NOT_AVAILABLE if not_yet else ErrorCode.OFFSET_OUT_OF_RANGE
     return ErrorCode.NONE
 
 
-def _row(partition: Partition, want: FetchPartition, committed: bool, found: LogSlice | None) -> PartitionFetched:
-    logged = partition.log
-    aborted = (found.aborted if found is not None else ()) if committed else None
-    length = 0 if found is None else found.length
+def _row(partition: Partition, want: FetchPartition, committed: bool, records: LogSlice | None) -> PartitionFetched:
+    local_log = partition.log
+    aborted = (records.aborted if records is not None else ()) if committed else None
+    length = 0 if records is None else records.length
     return PartitionFetched(
-        want.partition, 0, logged.high_watermark, logged.last_stable, logged.log_start, aborted, length
+        want.partition, 0, local_log.high_watermark, local_log.last_stable, local_log.log_start, aborted, length
     )

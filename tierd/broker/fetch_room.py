@@ -1,35 +1,34 @@
-"""Room for fetches of very many partitions: each row costs memory for as long as its request is in work, and a client
-may ask to wait for days."""
+"""Resource limits for Fetch: the memory of very large requests, and the file descriptors of remote reads."""
 
 import asyncio
 from collections.abc import Callable
 from typing import Final
 
 MOST_ROWS: Final = 400_000
-"""Partitions that all these fetches together name; some 300 bytes each."""
+"""Over all large fetches. Each partition costs about 300 bytes while its request lasts, and max wait may be days."""
 
 
 class FetchRoom:
-    """Where there is none, those that only wait for records answer with what there is, who waits longest first.
+    """Limits the total partition count of the large fetches in progress. Event loop thread only.
 
-    Loop thread only.
+    At the limit, fetches that are only long polling are made to respond early, oldest first.
     """
 
-    def __init__(self, most_rows: int = MOST_ROWS) -> None:
-        self._most = most_rows
+    def __init__(self, max_rows: int = MOST_ROWS) -> None:
+        self._max_rows = max_rows
         self.rows = 0
-        """Of all that are in."""
+        """Partitions of the admitted requests."""
         self._idle: dict[Callable[[], None], None] = {}
-        self._outside: list[asyncio.Future[None]] = []
+        self._waiters: list[asyncio.Future[None]] = []
 
     async def free(self, rows: int) -> None:
-        """Wait until there is room for so many, or for a request that has more than all: until it is alone."""
-        while self.rows and self.rows + rows > self._most:
+        """Wait until *rows* more partitions fit. A request above the limit waits until it is the only one."""
+        while self.rows and self.rows + rows > self._max_rows:
             if self._idle:
                 next(iter(self._idle))()
-            left: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self._outside.append(left)
-            await left
+            waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            self._waiters.append(waiter)
+            await waiter
 
     async def enter(self, rows: int) -> None:
         await self.free(rows)
@@ -37,17 +36,16 @@ class FetchRoom:
 
     def leave(self, rows: int) -> None:
         self.rows -= rows
-        outside, self._outside = self._outside, []
-        for left in outside:
-            if not left.done():
-                left.set_result(None)
+        waiters, self._waiters = self._waiters, []
+        for waiter in waiters:
+            if not waiter.done():
+                waiter.set_result(None)
 
-    def idle(self, answer: Callable[[], None]) -> None:
-        """One that is in does nothing but wait; *answer* ends that, and is called once at least where there is need."""
-        self._idle[answer] = None
-        if self._outside:
-            answer()
+    def idle(self, expire: Callable[[], None]) -> None:
+        """Register a long-polling fetch. *expire* ends its wait, and is called at least once if capacity is needed."""
+        self._idle[expire] = None
+        if self._waiters:
+            expire()
 
-    def busy(self, answer: Callable[[], None]) -> None:
-        """It waits no more."""
-        self._idle.pop(answer, None)
+    def busy(self, expire: Callable[[], None]) -> None:
+        self._idle.pop(expire, None)

@@ -1,6 +1,7 @@
-"""Offsets that the disk has lost: the bucket's, where a LIST shows whole copies of all that is given up for them.
+"""Decides whether offsets that were lost from the local log can be served from the bucket.
 
-Local start moves behind such a gap, and the local segments below it go. Until somebody knows, reads of it wait.
+They can if a LIST shows intact remote copies of the gap and of all local segments below it. The local start offset then
+moves past the gap, and those segments are deleted. Reads of a gap wait until it is resolved.
 """
 
 import asyncio
@@ -19,84 +20,84 @@ AGAIN_S = 5.0
 
 
 class GapJudge:
-    """Of one partition. Loop thread only."""
+    """Resolves the gaps of one partition. Event loop thread only."""
 
     def __init__(self, partition: Partition, tier: RemoteTier | None) -> None:
         self._partition = partition
         self._tier = tier
-        self._ongoing = Ongoing()
-        self._judging: asyncio.Task[None] | None = None
-        self._ends: dict[Gap, int] = {}
-        """How far the bucket was when a gap was first looked at: a segment that was cut may be copied later."""
+        self._tasks = Ongoing()
+        self._task: asyncio.Task[None] | None = None
+        self._remote_ends: dict[Gap, int] = {}
+        """The remote end offset when each gap was first seen. A truncated segment may be uploaded later."""
 
     async def judge(self) -> bool:
-        """Decide about what was found, as far as that can be now; False when it has to be tried again.
-
-        Raises DiskFull, OSError.
-        """
-        partition, logged = self._partition, self._partition.log
-        theirs = [gap for gap in logged.found_gaps if self._may_be_there(gap)]
-        self._decide([gap for gap in logged.found_gaps if gap not in theirs], 0, 0)
-        for gap in [gap for gap in theirs if gap[1] <= logged.local_start]:
-            self._decide([gap], *gap)  # left to the bucket already, with what lay below: evicted
-            theirs.remove(gap)
-        if not theirs:
+        """Resolve the pending gaps. Return False if some need another attempt. Raise DiskFull or OSError."""
+        partition, local_log = self._partition, self._partition.log
+        candidates = [gap for gap in local_log.found_gaps if self._may_be_remote(gap)]
+        self._decide([gap for gap in local_log.found_gaps if gap not in candidates], 0, 0)
+        for gap in [gap for gap in candidates if gap[1] <= local_log.local_start]:
+            self._decide([gap], *gap)  # The range was already evicted, with everything below it.
+            candidates.remove(gap)
+        if not candidates:
             return True
         assert self._tier is not None
-        stop = theirs[-1][1]
+        stop = candidates[-1][1]
         try:
-            whole = await self._tier.whole(partition.id, logged.local_start, stop)
+            intact = await self._tier.whole(partition.id, local_log.local_start, stop)
         except (RemoteUnavailable, CorruptFile) as error:
-            log.warning("lost offsets wait for the bucket", extra={"partition": str(partition), "why": str(error)})
+            log.warning(
+                "cannot check the bucket for lost offsets", extra={"partition": str(partition), "why": str(error)}
+            )
             return False
-        if whole:
-            self._decide(theirs, min(theirs[0][0], logged.local_start), stop)
+        if intact:
+            self._decide(candidates, min(candidates[0][0], local_log.local_start), stop)
         else:
-            facts = {"partition": str(partition), "start": logged.local_start, "stop": stop}
-            log.error("lost offsets wait until the bucket has all of what lies there", extra=facts)
-        return not logged.found_gaps  # more may have been found while the bucket was asked
+            fields = {"partition": str(partition), "start": local_log.local_start, "stop": stop}
+            log.error("lost offsets stay unresolved until the bucket has an intact copy of the range", extra=fields)
+        return not local_log.found_gaps  # More gaps may have been found during the LIST.
 
-    def _may_be_there(self, gap: Gap) -> bool:
+    def _may_be_remote(self, gap: Gap) -> bool:
         remote = self._partition.remote
         if self._tier is None or remote is None or remote.start is None or remote.copied_to is None:
             return False
-        copied_to = self._ends.setdefault(gap, remote.copied_to)
-        known = remote.start <= min(gap[0], self._partition.log.local_start) and gap[1] <= copied_to
-        return known and not any(start < gap[1] and gap[0] < stop for start, stop in remote.lost)
+        copied_to = self._remote_ends.setdefault(gap, remote.copied_to)
+        covered = remote.start <= min(gap[0], self._partition.log.local_start) and gap[1] <= copied_to
+        return covered and not any(start < gap[1] and gap[0] < stop for start, stop in remote.lost)
 
-    def _decide(self, asked: Sequence[Gap], start: int, stop: int) -> None:
-        if not asked:
+    def _decide(self, gaps: Sequence[Gap], start: int, stop: int) -> None:
+        if not gaps:
             return
-        partition, logged = self._partition, self._partition.log
-        healed = logged.judge_gaps(start, stop, asked)
-        for gap in asked:
-            facts = {"partition": str(partition), "gap": gap, "local_start": logged.local_start}
-            if gap in healed:
-                log.warning("lost offsets are in the bucket, and read from there", extra=facts)
+        partition, local_log = self._partition, self._partition.log
+        recovered = local_log.judge_gaps(start, stop, gaps)
+        for gap in gaps:
+            fields = {"partition": str(partition), "gap": gap, "local_start": local_log.local_start}
+            if gap in recovered:
+                log.warning("lost offsets are in the bucket and will be read from there", extra=fields)
             else:
-                log.error("offsets are lost", extra=facts)
+                log.error("offsets are lost", extra=fields)
 
     def stay(self) -> None:
-        """The log has begun: go on with what is not decided, and with what reads find lost from now on."""
-        self._partition.log.on_loss = self._soon
+        """Call after the log has begun: keep resolving the pending gaps, and those that reads find later."""
+        self._partition.log.on_loss = self._schedule
         if self._partition.log.found_gaps:
-            self._soon()
+            self._schedule()
 
-    def _soon(self) -> None:
-        """At once where no bucket has anything of it: who reads groups or transactions takes no answer for the end."""
+    def _schedule(self) -> None:
+        """Without remote data, resolve immediately: the coordinators would take an empty read for the end of the
+        log."""
         if self._tier is None or self._partition.remote is None:
             self._decide(self._partition.log.found_gaps, 0, 0)
-        elif self._judging is None or self._judging.done():
-            self._judging = self._ongoing.begin(self._until_judged())
+        elif self._task is None or self._task.done():
+            self._task = self._tasks.begin(self._resolve_with_retries())
 
-    async def _until_judged(self) -> None:
+    async def _resolve_with_retries(self) -> None:
         partition = self._partition
         while not (partition.deleted or partition.offline):
             try:
                 if await self.judge():
                     break
             except (DiskFull, OSError) as error:
-                log.error("lost offsets are not decided on", extra={"partition": str(partition), "why": str(error)})
+                log.error("cannot resolve lost offsets", extra={"partition": str(partition), "why": str(error)})
             await asyncio.sleep(AGAIN_S)
         partition.tell(self._tier)
         partition.wake()

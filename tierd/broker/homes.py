@@ -1,4 +1,4 @@
-"""The data directories: which are in use, which are offline and why, and which of them takes the next partition."""
+"""The data directories: which are online, why the others are offline, and where new partitions are placed."""
 
 import os
 from collections.abc import Iterable, Iterator
@@ -12,26 +12,26 @@ from tierd.storage.log import Log
 
 @dataclass(slots=True, eq=False)
 class Home:
-    """One configured data directory. Offline stays offline until a restart."""
+    """One configured data directory. Once offline, it stays offline until a restart."""
 
     path: Path
     """Absolute."""
     directory: LogDirectory | None
-    """None: it could not be opened at this start."""
+    """None if it could not be opened at startup."""
     id: str | None
-    """Its directory.id; None when not even that is known."""
+    """Its directory.id; None if unknown."""
     reason: str | None = None
-    """Why it is offline; None while it is in use."""
+    """Why it is offline; None while it is online."""
     moving_in: int = 0
-    """Partitions on their way here; they count when the next one is placed, as in Kafka."""
+    """Partitions being moved here. As in Kafka, they count when a new partition is placed."""
 
     @property
     def online(self) -> bool:
-        """False as soon as its disk has failed, also before the loop has taken its partitions offline."""
+        """False as soon as the disk has failed, even before the event loop has taken its partitions offline."""
         return self.directory is not None and self.reason is None and self.directory.health.reason is None
 
     def space(self) -> tuple[int, int] | None:
-        """(size of the file system, free for us) in bytes; None when it cannot be asked or is offline."""
+        """Return the total and available bytes of the file system; None if it is offline or statvfs fails."""
         if not self.online:
             return None
         try:
@@ -44,32 +44,37 @@ class Home:
 
 
 def unusable(path: Path, directory_id: str | None, reason: str) -> Home:
-    """A directory that this start must do without."""
+    """Return the entry for a directory that could not be opened."""
     return Home(path.absolute(), None, directory_id, reason)
 
 
 class Homes:
-    """All of them, in the order of the settings. Loop thread only."""
+    """All data directories, in configuration order. Event loop thread only."""
 
     def __init__(self, directories: Iterable[LogDirectory], missing: Iterable[Home] = ()) -> None:
-        opened = [Home(one.path.absolute(), one, str(one.directory_id), one.health.reason) for one in directories]
-        self._homes = (*opened, *missing)
-        self._by_path = {home.path: home for home in self._homes}
-        self._by_id = {home.id: home for home in self._homes if home.id is not None}
+        opened = [
+            Home(directory.path.absolute(), directory, str(directory.directory_id), directory.health.reason)
+            for directory in directories
+        ]
+        self._data_dirs = (*opened, *missing)
+        self._by_path = {data_dir.path: data_dir for data_dir in self._data_dirs}
+        self._by_id = {data_dir.id: data_dir for data_dir in self._data_dirs if data_dir.id is not None}
 
     def __iter__(self) -> Iterator[Home]:
-        return iter(self._homes)
+        return iter(self._data_dirs)
 
     @property
     def online(self) -> tuple[LogDirectory, ...]:
-        return tuple(home.directory for home in self._homes if home.directory is not None and home.online)
+        return tuple(
+            data_dir.directory for data_dir in self._data_dirs if data_dir.directory is not None and data_dir.online
+        )
 
     @property
     def offline(self) -> tuple[Home, ...]:
-        return tuple(home for home in self._homes if not home.online)
+        return tuple(data_dir for data_dir in self._data_dirs if not data_dir.online)
 
     def of(self, log: Log) -> Home:
-        """The directory that *log* lies in."""
+        """Return the data directory that contains *log*."""
         return self._by_path[log.directory.parent.absolute()]
 
     def at(self, path: Path) -> Home | None:
@@ -79,28 +84,29 @@ class Homes:
         return self._by_id.get(directory_id)
 
     def emptiest_first(self, count: int = 1) -> Iterator[list[Home]]:
-        """For each of the next *count* partitions those in use, by the number of partitions: the first one takes it."""
-        have = {home: _partitions(home) for home in self._homes if home.online}
+        """For each of *count* new partitions, yield the online directories, the one with the fewest partitions
+        first."""
+        counts = {data_dir: _partition_count(data_dir) for data_dir in self._data_dirs if data_dir.online}
         for _ in range(count):
-            order = sorted(have, key=have.__getitem__)
+            order = sorted(counts, key=counts.__getitem__)
             yield order
             if order:
-                have[order[0]] += 1
+                counts[order[0]] += 1
 
 
-def _partitions(home: Home) -> int:
-    assert home.directory is not None
-    return len(home.directory.logs) + home.moving_in
+def _partition_count(data_dir: Home) -> int:
+    assert data_dir.directory is not None
+    return len(data_dir.directory.logs) + data_dir.moving_in
 
 
 @dataclass(frozen=True, slots=True)
 class Offline:
-    """A partition that nobody gets at, since its directory is offline."""
+    """A partition that is unavailable because its data directory is offline."""
 
     home: Home | None
-    """None: it was not found, and nobody knows in which of the offline directories it is."""
+    """None if the partition was not found and it is unknown which offline directory has it."""
     log: Log | None
-    """Its state when it went offline; None when this start has not seen it."""
+    """The log as it was when it went offline; None if it has not been opened since startup."""
 
     @property
     def reason(self) -> str:
@@ -110,7 +116,7 @@ class Offline:
 
 
 class NoDirectoryLeft(TierdError):
-    """Every data directory is offline: the daemon ends, and a start looks at the disks again."""
+    """All data directories are offline. The daemon exits; a restart checks the disks again."""
 
-    def __init__(self, homes: Iterable[Home]) -> None:
-        super().__init__("; ".join(f"{home.path} is offline: {home.reason}" for home in homes))
+    def __init__(self, data_dirs: Iterable[Home]) -> None:
+        super().__init__("; ".join(f"{data_dir.path} is offline: {data_dir.reason}" for data_dir in data_dirs))

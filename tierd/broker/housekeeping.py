@@ -1,6 +1,6 @@
-"""What keeps the local logs in order beside the clients: flushes, rolls by time, checkpoints, retention.
+"""Periodic work on the local logs: flushes, time-based rolls, checkpoints and retention of untiered partitions.
 
-All state is touched on the loop; only fsync and unlink run in a thread.
+State changes happen on the event loop; only fsync and unlink run in a thread.
 """
 
 import asyncio
@@ -22,22 +22,20 @@ from tierd.storage.errors import FlushPutOff, Repairing, StorageFailed
 log = logging.getLogger(__name__)
 
 BUSY_TICK_S = 0.25
-"""After appends: how soon a closed segment is flushed and shown to the tierer."""
+"""Interval while there are appends. It bounds how soon a closed segment is flushed and reported to the tierer."""
 IDLE_TICK_S = 5.0
 FREQUENT_MS, RARE_MS = 5_000, 60_000
-"""Kafka writes high watermarks every 5 s, recovery points and log starts every 60 s."""
+"""Kafka checkpoints high watermarks every 5 s, and recovery points and log start offsets every 60 s."""
 ROLL_CHECK_MS = 10_000
 EXPIRY_CHECK_MS = 600_000
-"""As Kafka: how often silent producers are looked for, or as often as they expire when that is sooner."""
+"""Kafka's interval for expiring idle producers. The expiration time is used instead if it is shorter."""
 PRODUCER_EXPIRY_MS = 86_400_000
-_A_TURN = 100
-"""Partitions looked at before the loop serves others again."""
-_LOOKS = 16
-"""Segments."""
+_PARTITIONS_PER_YIELD = 100
+_SEGMENTS_PER_YIELD = 16
 
 
 class Housekeeping:
-    """Loop thread only. `run` is one task; `appended` tells it that there is something to do."""
+    """Event loop thread only. `run` is a single task, which `appended` wakes."""
 
     def __init__(
         self,
@@ -63,28 +61,28 @@ class Housekeeping:
         self._fatal: BaseException | None = None
 
     def appended(self, partition: Partition) -> None:
-        """Called after every append: wake readers, remember to look at the partition."""
+        """Called after every append: wake waiting fetches and mark the partition for the next step."""
         if not self._dirty:
             self._woken.set()
         self._dirty[partition] = None
         partition.wake()
 
-    def _touched(self) -> None:
+    def _mark_checkpoints_stale(self) -> None:
         self._stale |= {FREQUENT_CHECKPOINTS, RARE_CHECKPOINTS}
 
     def stop(self) -> None:
-        """Let `run` end."""
+        """Make `run` return."""
         self._stopped.set()
         self._woken.set()
 
     def fail(self, error: BaseException) -> None:
-        """Let `run` end with *error*, and so the daemon."""
+        """Make `run` raise *error*, which terminates the daemon."""
         self._fatal = self._fatal or error
         self.stop()
 
     async def run(self) -> None:
-        """Until `stop`; an error that nobody expected ends it, and must end the daemon."""
-        self._dirty.update(dict.fromkeys(self._partitions))  # a crash may have left closed segments not flushed
+        """Run until `stop` is called. An unexpected exception must terminate the daemon."""
+        self._dirty.update(dict.fromkeys(self._partitions))  # A crash may have left closed segments unflushed.
         try:
             while not self._stopped.is_set():
                 await self.step()
@@ -100,18 +98,18 @@ class Housekeeping:
             raise self._fatal
 
     async def step(self) -> None:
-        """All that is due now."""
+        """Do all work that is due."""
         if self._is_due("rolls", ROLL_CHECK_MS):
             await self._roll_old()
         if self._is_due("producers", min(EXPIRY_CHECK_MS, self._producer_expiry_ms)):
             await self._expire_producers()
         dirty, self._dirty = self._dirty, {}
         if dirty:
-            self._touched()
+            self._mark_checkpoints_stale()
         await self.flush(dirty)
         if self._is_due("retention", self._retention_check_ms):
             await self._roll_expired()
-            await self._retain()
+            await self._apply_retention()
         await self._checkpoint()
         for directory in self._partitions.directories:
             await self._in_thread(directory.purge)
@@ -124,9 +122,9 @@ class Housekeeping:
                     await self._in_thread(directory.checkpoint_job(files))
 
     async def roll(self, parts: Collection[PartitionId] | None = None) -> int:
-        """Close active segments that are not empty (of all tiered partitions, or of *parts*) and flush them.
+        """Roll and flush the non-empty active segments of the partitions *parts*, or of all tiered partitions.
 
-        Gives the number of segments closed. Raises DiskFull, OSError.
+        Return the number of segments closed. Raise DiskFull or OSError.
         """
         rolled = []
         for partition in self._partitions:
@@ -137,55 +135,59 @@ class Housekeeping:
         return len(rolled)
 
     async def catch_up(self) -> None:
-        """Flush closed segments of all tiered partitions and show them to the tierer now, not at the next tick."""
+        """Flush the closed segments of all tiered partitions and report them to the tierer without waiting for a
+        tick."""
         await self.flush([partition for partition in self._partitions if partition.tiered])
 
     def tell_active(self) -> None:
-        """Show the tierer how far the active segments of all tiered partitions are: else it hears of closed ones."""
+        """Report the current end of every tiered partition to the tierer, which normally hears only of closed
+        segments."""
         for partition in self._partitions:
             if partition.tiered and not partition.deleted and not partition.offline and partition.log.size_bytes:
                 partition.tell(self._tier)
 
     async def flush(self, partitions: Iterable[Partition]) -> None:
-        """Make closed segments durable (and what flush.ms and flush.messages ask for), then tell the tierer of them."""
+        """Flush closed segments, and active ones as flush.ms and flush.messages require; then notify the tierer."""
         for partition in partitions:
             if partition.deleted or partition.offline:
                 continue
-            logged = partition.log
-            job = logged.unflushed(active=logged.flush_due(self._clock.monotonic_ms()))
+            local_log = partition.log
+            job = local_log.unflushed(active=local_log.flush_due(self._clock.monotonic_ms()))
             if job is not None:
                 try:
                     await asyncio.get_running_loop().run_in_executor(self._thread, job.run)
                 except FlushPutOff as error:
-                    log.warning("flush is put off", extra={"partition": str(partition), "why": str(error)})
+                    log.warning("flush postponed", extra={"partition": str(partition), "why": str(error)})
                     self._dirty[partition] = None
                 except StorageFailed as error:
                     log.error("flush failed", extra={"partition": str(partition), "why": str(error)})
-                seen = logged.high_watermark
-                logged.flushed(job)
-                if logged.high_watermark != seen:
+                old_watermark = local_log.high_watermark
+                local_log.flushed(job)
+                if local_log.high_watermark != old_watermark:
                     partition.wake()
             if job is not None or partition.must_tell:
                 partition.tell(self._tier)
-            if logged.settings.flush_ms is not None and logged.recovery_point < logged.log_end:
-                self._dirty[partition] = None  # Its time comes without another append.
+            if local_log.settings.flush_ms is not None and local_log.recovery_point < local_log.log_end:
+                self._dirty[partition] = None  # flush.ms can expire without another append.
 
     async def _roll_old(self) -> None:
         now_ms = self._clock.now_ms()
-        async for partition in in_turns(self._partitions, _A_TURN):
+        async for partition in in_turns(self._partitions, _PARTITIONS_PER_YIELD):
             try:
-                rolled = partition.log.maybe_roll(now_ms) or (self._too_old(partition, now_ms) and partition.log.roll())
+                rolled = partition.log.maybe_roll(now_ms) or (
+                    self._exceeds_archive_age(partition, now_ms) and partition.log.roll()
+                )
             except (TierdError, OSError) as error:
-                self._partitions.met(partition, error, "no roll")
+                self._partitions.met(partition, error, "cannot roll segment")
                 continue
-            if rolled or partition.log.flush_due(self._clock.monotonic_ms()):  # settings may have come to ask for it
+            if rolled or partition.log.flush_due(self._clock.monotonic_ms()):  # The flush settings may have changed.
                 self._dirty[partition] = None
 
     async def _roll_expired(self) -> None:
         """Retention removes only closed segments, so close the active ones that it is due for."""
         now_ms = self._clock.now_ms()
         rolled = []
-        async for partition in in_turns(self._partitions, _A_TURN):
+        async for partition in in_turns(self._partitions, _PARTITIONS_PER_YIELD):
             tiered = self._tier is not None and partition.tiered
             if partition.deleted or partition.offline or (partition.remote is not None and not tiered):
                 continue
@@ -193,18 +195,18 @@ class Housekeeping:
                 if partition.log.roll_if_expired(now_ms, partition.copied_to, tiered=tiered):
                     rolled.append(partition)
             except (TierdError, OSError) as error:
-                self._partitions.met(partition, error, "no roll")
+                self._partitions.met(partition, error, "cannot roll segment")
         if rolled:
-            self._touched()
+            self._mark_checkpoints_stale()
             await self.flush(rolled)
 
     async def _expire_producers(self) -> None:
         now_ms = self._clock.now_ms()
-        async for partition in in_turns(self._partitions, _A_TURN):
+        async for partition in in_turns(self._partitions, _PARTITIONS_PER_YIELD):
             partition.log.expire_producers(now_ms, self._producer_expiry_ms)
 
-    def _too_old(self, partition: Partition, now_ms: int) -> bool:
-        """Whether tierd.archive.max.age.ms asks for a roll: not while an older closed segment waits to be copied."""
+    def _exceeds_archive_age(self, partition: Partition, now_ms: int) -> bool:
+        """Return whether tierd.archive.max.age.ms requires a roll. It does not while a closed segment awaits upload."""
         limit_ms, copied_to = partition.log.settings.tierd_archive_max_age_ms, partition.copied_to
         if self._tier is None or not partition.tiered or limit_ms is None or copied_to == partition.log.log_end:
             return False
@@ -213,31 +215,36 @@ class Housekeeping:
             return False
         return view.active_append_ms is not None and now_ms - view.active_append_ms > limit_ms
 
-    async def _retain(self) -> None:
-        """Total retention of partitions that the bucket does not hold."""
+    async def _apply_retention(self) -> None:
+        """Apply retention to partitions that have no remote storage."""
         now_ms = self._clock.now_ms()
         moving: dict[Partition, int] = {}
-        async for partition in in_turns(self._partitions, _A_TURN):
+        async for partition in in_turns(self._partitions, _PARTITIONS_PER_YIELD):
             if partition.deleted or partition.offline or partition.remote is not None:
                 continue
             if self._tier is not None and partition.tiered:
                 continue
             view = partition.view()
             try:
-                start = await self._released(partition, now_ms)
+                start = await self._validated_log_start(partition, now_ms)
                 if start > view.log_start:
                     moving[partition] = start
-                elif view.closed and view.closed[0].next_base <= start:  # It was active when log start passed it.
+                # It was still active when the log start offset passed it.
+                elif view.closed and view.closed[0].next_base <= start:
                     await self._in_thread(partition.log.start_moved(start))
             except (TierdError, OSError) as error:
-                self._keep(partition, error)
-        await self._release(moving)
+                self._retention_failed(partition, error)
+        await self._move_log_starts(moving)
 
-    async def _released(self, partition: Partition, now_ms: int) -> int:
-        """The log start after retention. Segments are looked at before they go: a wrong time index makes none older."""
+    async def _validated_log_start(self, partition: Partition, now_ms: int) -> int:
+        """Return the log start offset after retention. Segments are validated first, so that a corrupt time index
+        cannot make one expire early."""
         view = partition.view()
         start = released(view, now_ms)
-        async for segment in in_turns([one for one in view.closed if view.log_start < one.next_base <= start], _LOOKS):
+        async for segment in in_turns(
+            [closed_segment for closed_segment in view.closed if view.log_start < closed_segment.next_base <= start],
+            _SEGMENTS_PER_YIELD,
+        ):
             if partition.deleted or partition.offline:
                 return view.log_start
             try:
@@ -245,39 +252,39 @@ class Housekeeping:
             except Repairing:
                 return view.log_start
             except (TierdError, OSError):
-                continue  # damaged as it is, it goes
+                continue  # An expired segment is deleted even if it is damaged.
         return min(start, released(partition.view(), now_ms))
 
-    async def _release(self, targets: Mapping[Partition, int]) -> None:
+    async def _move_log_starts(self, targets: Mapping[Partition, int]) -> None:
         failed = await self._partitions.starts.move(targets) if targets else {}
         for partition, start in targets.items():
             if partition in failed:
-                self._keep(partition, failed[partition])
+                self._retention_failed(partition, failed[partition])
             elif not (partition.deleted or partition.offline):
-                log.info("retention", extra={"partition": str(partition), "log_start": start})
-                self._touched()
+                log.info("retention moved the log start", extra={"partition": str(partition), "log_start": start})
+                self._mark_checkpoints_stale()
 
-    def _keep(self, partition: Partition, error: TierdError | OSError) -> None:
-        self._partitions.met(partition, error, "retention waits")
+    def _retention_failed(self, partition: Partition, error: TierdError | OSError) -> None:
+        self._partitions.met(partition, error, "cannot apply retention")
 
     async def _in_thread(self, work: Callable[[], object]) -> None:
-        """A full or failing disk is logged: all of this is tried again at the next tick."""
+        """Run *work* in the flush thread. Disk errors are only logged, because the next tick retries."""
         try:
             await asyncio.get_running_loop().run_in_executor(self._thread, work)
         except (DiskFull, OSError) as error:
             log.error("housekeeping failed", extra={"why": str(error)})
 
-    def _is_due(self, what: str, every_ms: int) -> bool:
+    def _is_due(self, job_name: str, every_ms: int) -> bool:
         now = self._clock.monotonic_ms()
-        if now < self._due.get(what, 0):
+        if now < self._due.get(job_name, 0):
             return False
-        self._due[what] = now + every_ms
+        self._due[job_name] = now + every_ms
         return True
 
 
-async def _wait(event: asyncio.Event, at_most_s: float) -> None:
+async def _wait(event: asyncio.Event, timeout_s: float) -> None:
     try:
-        async with asyncio.timeout(at_most_s):
+        async with asyncio.timeout(timeout_s):
             await event.wait()
     except TimeoutError:
         return

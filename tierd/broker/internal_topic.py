@@ -1,4 +1,4 @@
-"""A topic that only the broker writes to, as a log of small batches: what groups and transactions are kept in."""
+"""Append and replay access to an internal topic, where a coordinator stores its groups or transactions."""
 
 import asyncio
 import os
@@ -17,15 +17,15 @@ from tierd.storage.errors import Repairing
 from tierd.storage.header import parse_header
 from tierd.storage.view import LogSlice
 
-_PIECE_BYTES = 1024 * 1024
+_CHUNK_BYTES = 1024 * 1024
 
 
 class NotHere(TierdError):
-    """Another node, or nobody, has that partition."""
+    """The partition does not exist on this broker."""
 
 
 class InternalTopic:
-    """One of the broker's own topics (`__consumer_offsets`, `__transaction_state`); made on first use, never tiered."""
+    """`__consumer_offsets` or `__transaction_state`. Created on first use, and never tiered."""
 
     def __init__(
         self,
@@ -62,9 +62,9 @@ class InternalTopic:
         return (await self._topics.ensure(self.name, self._default_partitions)).row.partitions
 
     def append(self, partition: int, batch: bytes, *, durable: bool = False) -> "asyncio.Future[None] | None":
-        """Append one batch; what to await until it is as durable as the settings ask for. Raises TierdError.
+        """Append one batch. Return a future to await if the topic's flush settings or *durable* require an fsync.
 
-        *durable*: until it is on the disk, whatever the settings ask for.
+        Raise TierdError if the append fails.
         """
         target = self._get(partition)
         target.log.append(memoryview(bytearray(batch)), now_ms=self._clock.now_ms(), internal=True)
@@ -77,54 +77,54 @@ class InternalTopic:
         return committed
 
     def end(self, partition: int) -> int:
-        """The offset after its last record. Raises NotHere."""
+        """Return the log end offset. Raise PartitionNotHosted."""
         return self._get(partition).log.log_end
 
     async def settled(self) -> None:
-        """Return when all that was appended is as durable as the topic's settings ask for. Raises StorageFailed."""
+        """Wait until all appends are as durable as the topic's settings require. Raise StorageFailed."""
         if self._unsettled:
-            # Others wait for the same: `gather` would cancel it for all of them when one client leaves.
+            # The futures are shared: `gather` would cancel them for all waiters if one client disconnected.
             done, _ = await asyncio.wait(self._unsettled)
             for committed in done:
                 committed.result()
 
     async def replay(self, partition: int) -> AsyncIterator[bytes]:
-        """Whole batches from log start to log end, in pieces of about a MiB.
+        """Yield all batches from the log start to the log end, in chunks of about 1 MiB.
 
-        Raises NotHere, DamagedRecords, StorageFailed, OSError.
+        Raise PartitionNotHosted, CorruptRecords, StorageFailed or OSError.
         """
         target = self._get(partition)
         offset = target.log.log_start
         while offset < target.log.log_end:
-            seen = target.log.high_watermark
-            piece = await self._piece(target, offset)
-            if piece:
-                yield piece
-                offset = _next_offset(piece, str(target))
-            elif seen < target.log.log_end:  # Nobody sees more before it is on the disk.
-                if target.log.high_watermark == seen:
+            watermark = target.log.high_watermark
+            chunk = await self._read_chunk(target, offset)
+            if chunk:
+                yield chunk
+                offset = _next_offset(chunk, str(target))
+            elif watermark < target.log.log_end:  # The rest becomes readable only after it is flushed.
+                if target.log.high_watermark == watermark:
                     await self._commits.wait(target)
             else:
                 return
 
-    async def _piece(self, target: Partition, offset: int) -> bytes:
+    async def _read_chunk(self, target: Partition, offset: int) -> bytes:
         try:
-            found = await _read(target, offset)
+            records = await _read(target, offset)
             try:
-                return await asyncio.get_running_loop().run_in_executor(self._readers, _bytes_of, found)
+                return await asyncio.get_running_loop().run_in_executor(self._readers, _bytes_of, records)
             finally:
-                found.release()
+                records.release()
         except CorruptFile as error:
             raise DamagedRecords(str(target), offset, str(error)) from error
         except OSError as error:
             self._partitions.note(target, error)
             raise
 
-    def told(self, partition: int, wrong: Iterable[str]) -> None:
-        """What of that partition could not be read, for the list of what is wrong; nothing: all of it has been."""
+    def told(self, partition: int, errors: Iterable[str]) -> None:
+        """Set the partition's load errors, which the problem list shows. An empty list clears them."""
         target = self._partitions.get(self.name, partition)
         if target is not None:
-            target.unread = tuple(wrong)
+            target.unread = tuple(errors)
 
     def _get(self, partition: int) -> Partition:
         target = self._partitions.get(self.name, partition)
@@ -136,23 +136,23 @@ class InternalTopic:
 async def _read(target: Partition, offset: int) -> LogSlice:
     while True:
         try:
-            return target.log.read(offset, _PIECE_BYTES, committed=False)
+            return target.log.read(offset, _CHUNK_BYTES, committed=False)
         except Repairing:
             await target.changed()
 
 
-def _bytes_of(found: LogSlice) -> bytes:
-    return b"".join(os.pread(span.fd, span.length, span.position) for span in found.spans)
+def _bytes_of(records: LogSlice) -> bytes:
+    return b"".join(os.pread(span.fd, span.length, span.position) for span in records.spans)
 
 
-def _next_offset(piece: bytes, where: str) -> int:
-    """The offset after the last batch of *piece*."""
+def _next_offset(chunk: bytes, where: str) -> int:
+    """Return the offset after the last batch of *chunk*."""
     position = offset = 0
-    view = memoryview(piece)
-    while position < len(piece):
+    view = memoryview(chunk)
+    while position < len(chunk):
         header = parse_header(view, position, where)
         offset = header.next_offset
         position += header.size_bytes
-    if position != len(piece):
-        raise CorruptFile(where, position, "the last batch is cut")
+    if position != len(chunk):
+        raise CorruptFile(where, position, "the last batch is truncated")
     return offset

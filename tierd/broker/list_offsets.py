@@ -1,4 +1,4 @@
-"""ListOffsets: the ends of the log, and offsets by time over both tiers (docs/kafka.md, "Reading")."""
+"""The ListOffsets handler: log start and end offsets, and lookups by timestamp across local and remote storage."""
 
 import asyncio
 import itertools
@@ -19,21 +19,21 @@ from tierd.wire.header import RequestHeader
 LATEST, EARLIEST, LARGEST_TIMESTAMP, EARLIEST_LOCAL, LATEST_TIERED, NEXT_UPLOAD = -1, -2, -3, -4, -5, -6
 _FIRST_VERSION = {LATEST: 1, EARLIEST: 1, LARGEST_TIMESTAMP: 7, EARLIEST_LOCAL: 8, LATEST_TIERED: 9, NEXT_UPLOAD: 11}
 REMOTE_WAIT_S = 10.0
-"""Longest wait for the bucket: a client gives the connection up after 30 s, and others wait behind this answer."""
+"""Maximum wait for the bucket. Clients drop the connection after 30 s, and their later requests queue behind this."""
 ROWS_A_TURN = 16
-"""Partitions of one request looked at, or asked of the bucket, at a time."""
+"""Partitions of one request that are looked up concurrently."""
 
 _Result = TypeVar("_Result")
 Row = dict[str, object]
 Found = tuple[int, int, int | None]
-"""Offset, timestamp, leader epoch."""
+"""Offset, timestamp and leader epoch."""
 
 
 class ListOffsets:
-    """The handler of the ListOffsets API."""
+    """Event loop thread only."""
 
     def __init__(self, partitions: Partitions, tier: RemoteTier | None, threads: Executor) -> None:
-        """*threads* read through segments, which may take long."""
+        """*threads* run the segment scans, which can be slow."""
         self._partitions = partitions
         self._tier = tier
         self._threads = threads
@@ -41,17 +41,19 @@ class ListOffsets:
     async def __call__(self, header: RequestHeader, request: Any) -> dict[str, object]:
         committed = getattr(request, "isolation_level", 0) == 1
         timeout = getattr(request, "timeout", None)
-        asked_s = 0.0 if timeout is None else max(timeout.total_seconds(), 0.0)  # 0: it does not say (below version 10)
-        shorter = 0.0 < asked_s < REMOTE_WAIT_S
-        deadline = asyncio.get_running_loop().time() + (asked_s if shorter else REMOTE_WAIT_S)
-        late = ErrorCode.REQUEST_TIMED_OUT if shorter else ErrorCode.KAFKA_STORAGE_ERROR
+        # 0 means no timeout was sent (before version 10).
+        timeout_s = 0.0 if timeout is None else max(timeout.total_seconds(), 0.0)
+        shorter = 0.0 < timeout_s < REMOTE_WAIT_S
+        deadline = asyncio.get_running_loop().time() + (timeout_s if shorter else REMOTE_WAIT_S)
+        timeout_code = ErrorCode.REQUEST_TIMED_OUT if shorter else ErrorCode.KAFKA_STORAGE_ERROR
         topics = []
-        for name, wanted in _once_each(request.topics).items():
+        for name, wanted in _group_requests(request.topics).items():
             rows: list[Row] = []
-            left = iter(wanted.items())
-            while some := list(itertools.islice(left, ROWS_A_TURN)):
+            remaining = iter(wanted.items())
+            while batch := list(itertools.islice(remaining, ROWS_A_TURN)):
                 found = [
-                    self._row(header.version, name, index, asked, committed, deadline, late) for index, asked in some
+                    self._row(header.version, name, index, requested, committed, deadline, timeout_code)
+                    for index, requested in batch
                 ]
                 rows += await asyncio.gather(*found)
             topics.append({"name": name, "partitions": rows})
@@ -62,31 +64,31 @@ class ListOffsets:
         version: int,
         topic: str,
         index: int,
-        asked: Any | None,
+        requested: Any | None,
         committed: bool,
         deadline: float,
-        late: ErrorCode,
+        timeout_code: ErrorCode,
     ) -> Row:
-        if asked is None:
-            return _failed(index, ErrorCode.INVALID_REQUEST)
+        if requested is None:
+            return _error_row(index, ErrorCode.INVALID_REQUEST)
         partition = self._partitions.get(topic, index)
         if partition is None:
-            return _failed(index, self._partitions.missing(topic, index))
-        known = getattr(asked, "current_leader_epoch", -1)
-        if known >= 0 and known != partition.log.leader_epoch:
-            older = known < partition.log.leader_epoch
-            return _failed(index, ErrorCode.FENCED_LEADER_EPOCH if older else ErrorCode.UNKNOWN_LEADER_EPOCH)
-        if asked.timestamp < 0 and version < _FIRST_VERSION.get(asked.timestamp, version + 1):
-            return _failed(index, ErrorCode.UNSUPPORTED_VERSION)
+            return _error_row(index, self._partitions.missing(topic, index))
+        client_epoch = getattr(requested, "current_leader_epoch", -1)
+        if client_epoch >= 0 and client_epoch != partition.log.leader_epoch:
+            older = client_epoch < partition.log.leader_epoch
+            return _error_row(index, ErrorCode.FENCED_LEADER_EPOCH if older else ErrorCode.UNKNOWN_LEADER_EPOCH)
+        if requested.timestamp < 0 and version < _FIRST_VERSION.get(requested.timestamp, version + 1):
+            return _error_row(index, ErrorCode.UNSUPPORTED_VERSION)
         try:
             async with asyncio.timeout_at(deadline):
-                found = await self._find(partition, asked.timestamp, committed)
+                found = await self._find(partition, requested.timestamp, committed)
         except TimeoutError:
-            return _failed(index, late)
+            return _error_row(index, timeout_code)
         except RemoteUnavailable:
-            return _failed(index, ErrorCode.KAFKA_STORAGE_ERROR)
+            return _error_row(index, ErrorCode.KAFKA_STORAGE_ERROR)
         except (TierdError, OSError) as error:
-            return _failed(index, self._partitions.met(partition, error, "offsets not found"))
+            return _error_row(index, self._partitions.met(partition, error, "offsets not found"))
         offset, timestamp, epoch = found
         return {
             "partition_index": index,
@@ -97,58 +99,59 @@ class ListOffsets:
         }
 
     async def _find(self, partition: Partition, timestamp: int, committed: bool) -> Found:
-        logged = partition.log
+        local_log = partition.log
         match timestamp:
             case -1:
-                return (logged.last_stable if committed else logged.high_watermark), -1, logged.leader_epoch
+                return (local_log.last_stable if committed else local_log.high_watermark), -1, local_log.leader_epoch
             case -2:
-                return logged.log_start, -1, logged.epoch_at(logged.log_start)
+                return local_log.log_start, -1, local_log.epoch_at(local_log.log_start)
             case -4:
-                return logged.local_start, -1, logged.epoch_at(logged.local_start)
+                return local_log.local_start, -1, local_log.epoch_at(local_log.local_start)
             case -5:
                 last = None if partition.copied_to is None else partition.copied_to - 1
-                return (-1, -1, None) if last is None else (last, -1, logged.epoch_at(last))
+                return (-1, -1, None) if last is None else (last, -1, local_log.epoch_at(last))
             case -6:
                 first = self._next_upload(partition)
-                return (-1, -1, None) if first is None else (first, -1, logged.epoch_at(first))
+                return (-1, -1, None) if first is None else (first, -1, local_log.epoch_at(first))
             case -3:
                 record = await self._largest(partition)
             case _:
                 record = await self._by_time(partition, timestamp, committed)
-        if record is None or (committed and record.offset >= logged.last_stable):
+        if record is None or (committed and record.offset >= local_log.last_stable):
             return -1, -1, None
         return record.offset, record.timestamp_ms, record.leader_epoch
 
     def _next_upload(self, partition: Partition) -> int | None:
-        """The first offset that is not in the bucket (KIP-1023); None where none goes there or nobody knows how far."""
-        logged = partition.log
+        """Return the first offset not yet uploaded (KIP-1023); None if it is unknown or the partition is not tiered."""
+        local_log = partition.log
         if partition.copied_to is not None:
-            return max(partition.copied_to, logged.log_start)
-        waits = self._tier is not None and partition.tiered and logged.local_start == logged.log_start
-        return logged.log_start if waits else None
+            return max(partition.copied_to, local_log.log_start)
+        pending = self._tier is not None and partition.tiered and local_log.local_start == local_log.log_start
+        return local_log.log_start if pending else None
 
     async def _by_time(self, partition: Partition, timestamp: int, committed: bool) -> TimestampOffset | None:
-        logged, looked = partition.log, partition.log.log_start
-        while self._tier is not None and looked < (stop := logged.local_start):  # which moves while the bucket is asked
-            found = await self._tier.by_time(partition.id, timestamp, start=looked, stop=stop)
+        local_log, searched_to = partition.log, partition.log.log_start
+        # The local start offset can move during the remote lookup.
+        while self._tier is not None and searched_to < (stop := local_log.local_start):
+            found = await self._tier.by_time(partition.id, timestamp, start=searched_to, stop=stop)
             if found is not None:
                 return found
-            looked = stop
-        return await self._searched(partition, lambda: logged.by_time(timestamp, committed=committed))
+            searched_to = stop
+        return await self._search_with_retry(partition, lambda: local_log.by_time(timestamp, committed=committed))
 
     async def _largest(self, partition: Partition) -> TimestampOffset | None:
-        """The earliest record with the largest timestamp; at equal ones the remote record is the earlier."""
-        logged = partition.log
-        local = await self._searched(partition, logged.largest_timestamp)
-        if self._tier is None or logged.log_start >= logged.local_start:
+        """Return the first record with the largest timestamp. On a tie the remote record wins, as it comes first."""
+        local_log = partition.log
+        local = await self._search_with_retry(partition, local_log.largest_timestamp)
+        if self._tier is None or local_log.log_start >= local_log.local_start:
             return local
-        remote = await self._tier.largest_timestamp(partition.id, start=logged.log_start, stop=logged.local_start)
+        remote = await self._tier.largest_timestamp(partition.id, start=local_log.log_start, stop=local_log.local_start)
         if remote is None or (local is not None and local.timestamp_ms > remote.timestamp_ms):
             return local
         return remote
 
-    async def _searched(self, partition: Partition, search: Callable[[], Search[_Result]]) -> _Result:
-        """What a search comes to, begun again whenever it has met damage and that is repaired. Raises as `_run`."""
+    async def _search_with_retry(self, partition: Partition, search: Callable[[], Search[_Result]]) -> _Result:
+        """Run a search, restarting it after each repair of a damaged segment. Raise CorruptFile or OSError."""
         while True:
             try:
                 return await self._run(search())
@@ -156,7 +159,7 @@ class ListOffsets:
                 await partition.changed()
 
     async def _run(self, search: Search[_Result]) -> _Result:
-        """What a search in the local log comes to. Raises Repairing, CorruptFile, OSError."""
+        """Drive a search of the local log, running its scans in threads. Raise Repairing, CorruptFile or OSError."""
         try:
             scan = next(search)
             while True:
@@ -167,21 +170,21 @@ class ListOffsets:
 
     def _begin(self, scan: Scan) -> "Future[tuple[int, int] | None]":
         running = self._threads.submit(scan.run)
-        running.add_done_callback(lambda _: scan.close())  # whether it has run or was given up
+        running.add_done_callback(lambda _: scan.close())  # Also if the scan is cancelled before it runs.
         return running
 
 
-def _once_each(topics: Sequence[Any]) -> dict[str, dict[int, Any | None]]:
-    """What is asked by topic and partition; None for a partition that is named again, which Kafka refuses."""
-    named: dict[str, dict[int, Any | None]] = {}
+def _group_requests(topics: Sequence[Any]) -> dict[str, dict[int, Any | None]]:
+    """Group the request by topic and partition. A duplicate partition maps to None; Kafka rejects it."""
+    grouped: dict[str, dict[int, Any | None]] = {}
     for topic in topics:
-        rows = named.setdefault(topic.name, {})
-        for asked in topic.partitions:
-            rows[asked.partition_index] = None if asked.partition_index in rows else asked
-    return named
+        rows = grouped.setdefault(topic.name, {})
+        for requested in topic.partitions:
+            rows[requested.partition_index] = None if requested.partition_index in rows else requested
+    return grouped
 
 
-def _failed(index: int, error: ErrorCode) -> Row:
+def _error_row(index: int, error: ErrorCode) -> Row:
     return {
         "partition_index": index,
         "error_code": error,

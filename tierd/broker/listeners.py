@@ -1,4 +1,4 @@
-"""The listeners of the settings: what each shows and asks, where it listens, what its clients are told."""
+"""The configured listeners: their TLS and SASL setup, and their bound and advertised addresses."""
 
 import logging
 from typing import TYPE_CHECKING
@@ -23,15 +23,15 @@ log = logging.getLogger(__name__)
 
 
 class Listeners:
-    """Loop thread only; renewed files are taken up by threads of their own."""
+    """Event loop thread only, except that changed certificate and key files are reloaded in other threads."""
 
     def __init__(self, settings: Settings, users: Users, clock: Clock, counters: Counters, audit: Audit | None) -> None:
-        """Raises StartRefused when a certificate or the keys of tokens are of no use."""
+        """Raise StartRefused if a certificate or the token verification keys are invalid."""
         self._endpoints = settings.endpoints
-        lines = Budget(clock)
+        log_budget = Budget(clock)
 
         def sasl(endpoint: Endpoint) -> SaslSide:
-            return SaslSide(endpoint.sasl, users, tokens_of(endpoint.sasl), clock, counters, lines, audit)
+            return SaslSide(endpoint.sasl, users, tokens_of(endpoint.sasl), clock, counters, log_budget, audit)
 
         self._entrances = [
             Entrance(
@@ -41,50 +41,59 @@ class Listeners:
             )
             for name, endpoint in self._endpoints.items()
         ]
-        self._renewal = Renewal([file for part in self._renewable for file in part.files], self._renew)
+        self._renewal = Renewal([file for source in self._renewable for file in source.files], self._renew)
         self.addresses: dict[str, tuple[str, int]] = {}
-        """Where each really listens, once it does; the first is that of `listener.address`."""
+        """The bound address of each open listener. The first is that of `listener.address`."""
 
     def open(self, server: Server) -> tuple[str, int]:
-        """Let clients in; give the address of the first. Raises StartRefused."""
+        """Start listening and return the address of the first listener. Raise StartRefused."""
         for entrance in self._entrances:
             endpoint = self._endpoints[entrance.name]
             self.addresses[entrance.name] = host, port = server.listen(endpoint.host, endpoint.port, entrance)
-            facts = {"listener": entrance.name, "listening": f"{host}:{port}", "protocol": endpoint.security_protocol}
-            log.info("listening", extra=facts)
+            fields = {"listener": entrance.name, "listening": f"{host}:{port}", "protocol": endpoint.security_protocol}
+            log.info("listening", extra=fields)
             if entrance.sasl is not None and entrance.sasl.asks_password and entrance.sasl.users.nobody():
-                log.warning("nobody can log in yet: tierd users add NAME", extra={"listener": entrance.name})
+                log.warning(
+                    "no user can log in yet; add one with `tierd users add NAME`", extra={"listener": entrance.name}
+                )
         self._renewal.start()
-        self._renewal.look()  # logs may have been opened for minutes since the files were read
+        self._renewal.look()  # The files may have changed during log recovery, which can take minutes.
         return self.addresses[self._entrances[0].name]
 
     def close(self) -> None:
-        """Look after no files any more; the server closes what it has opened."""
+        """Stop watching the certificate and key files. The server closes the sockets."""
         self._renewal.close()
 
     @property
     def _renewable(self) -> "list[TlsSide | Tokens]":
-        found: list[TlsSide | Tokens] = [one.tls for one in self._entrances if one.tls is not None]
-        return [*found, *(one.sasl.tokens for one in self._entrances if one.sasl is not None and one.sasl.tokens)]
+        found: list[TlsSide | Tokens] = [security.tls for security in self._entrances if security.tls is not None]
+        return [
+            *found,
+            *(
+                security.sasl.tokens
+                for security in self._entrances
+                if security.sasl is not None and security.sasl.tokens
+            ),
+        ]
 
     def _renew(self) -> None:
-        """Any thread: all that can be. Raises TierdError with what cannot."""
-        wrong: dict[str, None] = {}
-        for part in self._renewable:
+        """Reload all certificates and keys, then raise TierdError for those that failed. Any thread."""
+        errors: dict[str, None] = {}
+        for source in self._renewable:
             try:
-                part.renew()
+                source.renew()
             except TierdError as error:
-                wrong[str(error)] = None
-        if wrong:
-            raise TierdError("; ".join(wrong))
+                errors[str(error)] = None
+        if errors:
+            raise TierdError("; ".join(errors))
 
     @property
     def expiries_ms(self) -> dict[str, int]:
-        """Until when the certificate of each listener with TLS is good; wall clock."""
-        return {one.name: one.tls.expires_ms for one in self._entrances if one.tls is not None}
+        """The wall-clock expiry time of each TLS listener's certificate."""
+        return {security.name: security.tls.expires_ms for security in self._entrances if security.tls is not None}
 
     def advertised(self, name: str) -> tuple[str, int]:
-        """What clients of a listener are told to connect to; by default those of the first."""
+        """Return the advertised address of a listener, or of the first one if *name* is unknown."""
         known = name if name in self.addresses else self._entrances[0].name
-        told = self._endpoints[known].advertise(self.addresses[known][1])
-        return told.host, told.port
+        address = self._endpoints[known].advertise(self.addresses[known][1])
+        return address.host, address.port

@@ -1,7 +1,7 @@
-"""Answers that show very much: few of one kind are made at a time, however many clients ask at once.
+"""Limits how many large responses of each API are built at once.
 
-Each takes a while of the loop and many MiB until it is written; hundreds side by side, each in its turns, would leave
-others no turn for seconds.
+Each one takes event loop time and many MiB until it is encoded. Hundreds at once would starve other requests for
+seconds, even though each yields regularly.
 """
 
 import asyncio
@@ -14,10 +14,10 @@ from tierd.wire.api import ApiKey
 from tierd.wire.header import RequestHeader
 
 LONG_ROWS: Final = 200
-"""An answer with more rows, or rows below them, takes long."""
-_AT_A_TIME: Final = 2
-_NAMES_LOOKED_AT: Final = 20
-_ALWAYS: Final = frozenset(
+"""A response with more rows than this, including nested rows, is large."""
+_MAX_CONCURRENT: Final = 2
+_MAX_TOPICS_COUNTED: Final = 20
+_ALWAYS_LIMITED: Final = frozenset(
     map(
         int,
         (
@@ -36,36 +36,36 @@ _ALWAYS: Final = frozenset(
         ),
     )
 )
-"""Asked by tools now and then; they only show what there is, and wait for nothing but the first reading of it."""
+"""Occasional requests from admin tools. They only list state, and wait for nothing except its initial load."""
 _METADATA: Final = int(ApiKey.METADATA)
 
 
 class Listings:
-    """Loop thread only."""
+    """Event loop thread only."""
 
     def __init__(self, partitions: Partitions) -> None:
         self._partitions = partitions
-        self._turns: defaultdict[int, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(_AT_A_TIME))
+        self._semaphores: defaultdict[int, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(_MAX_CONCURRENT))
 
     def turn(self, header: RequestHeader, request: Any) -> asyncio.Semaphore | None:
-        """What to wait for before such a request is answered, and to hold until its answer is written; None: nothing.
+        """Return the semaphore to hold until the response is encoded, or None if the request is not limited.
 
-        Clients ask for a few topics all the time: only who asks for many partitions waits.
+        Clients request metadata for a few topics all the time, so Metadata is limited only for many partitions.
         """
         key = header.api_key
-        if key in _ALWAYS or (key == _METADATA and self._rows(header, request.topics) > LONG_ROWS):
-            return self._turns[key]
+        if key in _ALWAYS_LIMITED or (key == _METADATA and self._estimate_rows(header, request.topics) > LONG_ROWS):
+            return self._semaphores[key]
         return None
 
-    def _rows(self, header: RequestHeader, topics: Any) -> int:
+    def _estimate_rows(self, header: RequestHeader, topics: Any) -> int:
         if topics is None or (not topics and header.version == 0):
             return sum([topic.row.partitions for topic in self._partitions.topics()])
-        if len(topics) > _NAMES_LOOKED_AT:
+        if len(topics) > _MAX_TOPICS_COUNTED:
             return LONG_ROWS + 1
-        found = [self._named(row) for row in topics]
+        found = [self._find_topic(row) for row in topics]
         return sum([topic.row.partitions for topic in found if topic is not None])
 
-    def _named(self, row: Any) -> Topic | None:
+    def _find_topic(self, row: Any) -> Topic | None:
         topic_id = getattr(row, "topic_id", None)
         if row.name is None and topic_id is not None:
             return self._partitions.topic_by_id(Uuid(topic_id.bytes))

@@ -1,4 +1,4 @@
-"""Something read on first use and then kept; whoever asks meanwhile waits for the same reading."""
+"""Loads the partitions of an internal topic on first use."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
@@ -16,28 +16,29 @@ _BACKOFF: Final = Backoff(100, 60_000)
 
 
 class OwnLog(Protocol):
-    """A topic of the broker's own. Loop thread only."""
+    """The read side of an internal topic. Event loop thread only."""
 
     def replay(self, partition: int) -> AsyncIterator[bytes]:
-        """Whole batches from log start to log end, in pieces of about a MiB. Raises TierdError, OSError."""
+        """Yield all batches from the log start to the log end, in chunks of about 1 MiB. Raise TierdError or
+        OSError."""
 
     def told(self, partition: int, wrong: Iterable[str]) -> None:
-        """What of that partition could not be read, for the list of what is wrong; nothing: all of it has been."""
+        """Set the partition's load errors, which the problem list shows. An empty list clears them."""
 
 
 class Replay(Protocol):
-    """Makes of the batches of one partition what holds."""
+    """Rebuilds coordinator state from the batches of one partition."""
 
     @property
     def wrong(self) -> Iterable[str]:
-        """What could not be decoded, a line each."""
+        """One message for each record that could not be decoded."""
 
     def feed(self, chunk: bytes) -> None:
-        """Runs in a thread. Raises DamagedRecords."""
+        """Apply a chunk of batches. Runs in a thread. Raise CorruptRecords."""
 
 
 async def read_all(log: OwnLog, partition: int, replay: Replay, what: str) -> None:
-    """Feed *replay*; what is wrong is told, and what is then not served. Raises what reading raises."""
+    """Feed a partition to *replay* and report its load errors. *what* names its contents. Read errors propagate."""
     try:
         async for chunk in log.replay(partition):
             await asyncio.to_thread(replay.feed, chunk)
@@ -49,17 +50,18 @@ async def read_all(log: OwnLog, partition: int, replay: Replay, what: str) -> No
 
 @dataclass(frozen=True, slots=True)
 class _Failure:
-    """The last try, and when (monotonic) the next may be."""
+    """The last error, the number of consecutive failures, and the monotonic time of the next attempt."""
 
     error: TierdError | OSError
     count: int
-    again_ms: int
+    retry_at_ms: int
 
 
 class Loading(Generic[_T]):
-    """By number. Loop thread only.
+    """Loads each partition on first use and caches the result. Concurrent callers share one load.
 
-    A reading that fails is tried again by the next who asks, but not at once: whoever asks before hears the same.
+    After a failure, callers get the same error until the backoff has elapsed; then the next caller retries. Event loop
+    thread only.
     """
 
     def __init__(self, load: Callable[[int], Coroutine[Any, Any, _T]], clock: Clock) -> None:
@@ -70,21 +72,21 @@ class Loading(Generic[_T]):
         self._tasks: dict[int, asyncio.Task[_T]] = {}
 
     async def get(self, index: int) -> _T:
-        """Raises what reading raises."""
+        """Return the loaded state, or raise the error of the load."""
         if index in self.ready:
             return self.ready[index]
         task = self._tasks.get(index)
         if task is None:
             failed = self._failed.get(index)
-            if failed is not None and self._clock.monotonic_ms() < failed.again_ms:
+            if failed is not None and self._clock.monotonic_ms() < failed.retry_at_ms:
                 raise failed.error.with_traceback(None)
             task = self._tasks[index] = asyncio.create_task(self._read(index))
             task.add_done_callback(lambda done: self._done(index, done))
-        # The first asker may go away; the others still wait for the same reading.
+        # Cancelling one caller must not cancel the load for the others.
         return await asyncio.shield(task)
 
     def close(self) -> None:
-        """Give up what is being read."""
+        """Cancel the loads in progress."""
         for task in self._tasks.values():
             task.cancel()
 
@@ -101,5 +103,5 @@ class Loading(Generic[_T]):
     def _done(self, index: int, task: "asyncio.Task[_T]") -> None:
         self._tasks.pop(index, None)
         if not task.cancelled():
-            # Logged where it happened; when every asker has gone away nobody else looks at it.
+            # Already logged where it occurred. Retrieve it in case all callers were cancelled.
             task.exception()

@@ -1,7 +1,7 @@
-"""Batches whose records take long to look at: looked at beside the loop, appended in the order in which they came.
+"""Validates large batches off the event loop, and appends them in arrival order.
 
-Behind one of them every later batch of its partition waits here. What has been received is appended even when its
-client has gone meanwhile, as with acks=0 it may at once.
+While a batch is being validated, later batches for its partition queue behind it. A received batch is appended even if
+its client has disconnected, which an acks=0 producer may do immediately.
 """
 
 import asyncio
@@ -15,104 +15,104 @@ from tierd.storage.header import BatchHeader
 from tierd.storage.look import LongLook, Look, Looking, Verdict, look_at_bytes, look_briefly
 
 MOST_BYTES: Final = 64 * 1024 * 1024
-"""Of all batches that wait here; one alone may be larger."""
+"""Total size of the queued batches. A single batch may exceed it."""
 
-_Done = TypeVar("_Done")
-Append = Callable[[memoryview, Looking], Coroutine[Any, Any, _Done]]
-"""Appends a batch with that way to look at its records; may raise LongLook, and is then called again."""
+_Result = TypeVar("_Result")
+Append = Callable[[memoryview, Looking], Coroutine[Any, Any, _Result]]
+"""Appends a batch with the given record validator. It is called again if it raises to request a slow validation."""
 
 
 class TooMuchWaits(TierdError):
-    """No more batches can be kept until some have been looked at; the sender may try again."""
+    """The queue is at its size limit. The producer can retry."""
 
 
 class InThread:
-    """Looks in a thread: without another process, and at the price of the interpreter lock."""
+    """Validates in a thread. It needs no worker process, but competes with the event loop for the GIL."""
 
-    async def look(self, batch: memoryview, look: Look) -> Verdict:
-        return await asyncio.to_thread(look_at_bytes, batch, look)
+    async def look(self, batch: memoryview, rules: Look) -> Verdict:
+        return await asyncio.to_thread(look_at_bytes, batch, rules)
 
     async def close(self) -> None:
-        """Nothing is left to close."""
+        """Nothing to close."""
 
 
-class Behind(Generic[_Done]):
-    """Loop thread only. What comes of a batch is a _Done."""
+class Behind(Generic[_Result]):
+    """Event loop thread only. The type parameter is the result of an append."""
 
-    def __init__(self, looker: Looker) -> None:
-        self._looker = looker
-        self.last: dict[Partition, asyncio.Task[_Done]] = {}
-        """The last batch that waits, of each partition where the next one must wait behind it."""
-        self._tasks: set[asyncio.Task[_Done]] = set()
-        self._held_bytes = 0
+    def __init__(self, validator: Looker) -> None:
+        self._validator = validator
+        self.last: dict[Partition, asyncio.Task[_Result]] = {}
+        """The last queued batch of each partition that has any. New batches must wait for it."""
+        self._tasks: set[asyncio.Task[_Result]] = set()
+        self._queued_bytes = 0
 
     def put(
         self,
         partition: Partition,
         batch: memoryview,
-        look: Look | None,
-        append: Append[_Done],
-    ) -> "asyncio.Future[_Done]":
-        """*append* a copy of the batch in its turn, when what *look* asks for is known. Raises TooMuchWaits.
+        rules: Look | None,
+        append: Append[_Result],
+    ) -> "asyncio.Future[_Result]":
+        """Queue a copy of *batch*: validate it against *rules*, if given, and *append* it after the earlier batches.
 
-        The result, or the TierdError that it came to, may be waited for or left alone.
+        Raise AppendQueueFull. The caller need not await the returned future.
         """
-        if self._held_bytes and self._held_bytes + len(batch) > MOST_BYTES:
-            raise TooMuchWaits(f"{self._held_bytes} bytes of batches are being looked at; try again")
-        self._held_bytes += len(batch)
-        own = memoryview(bytearray(batch))
-        task = asyncio.create_task(self._run(own, look, self.last.get(partition), append))
+        if self._queued_bytes and self._queued_bytes + len(batch) > MOST_BYTES:
+            raise TooMuchWaits(f"{self._queued_bytes} bytes of batches are waiting for validation; retry later")
+        self._queued_bytes += len(batch)
+        copy = memoryview(bytearray(batch))
+        task = asyncio.create_task(self._run(copy, rules, self.last.get(partition), append))
         self.last[partition] = task
         self._tasks.add(task)
-        task.add_done_callback(lambda done: self._ended(partition, done, len(own)))
+        task.add_done_callback(lambda done: self._on_done(partition, done, len(copy)))
         result = asyncio.shield(task)
-        result.add_done_callback(_seen)
+        result.add_done_callback(_report_unexpected)
         return result
 
     async def _run(
         self,
         batch: memoryview,
-        look: Look | None,
-        before: "asyncio.Task[_Done] | None",
-        append: Append[_Done],
-    ) -> _Done:
-        looking: Looking = look_briefly
+        rules: Look | None,
+        previous: "asyncio.Task[_Result] | None",
+        append: Append[_Result],
+    ) -> _Result:
+        validate: Looking = look_briefly
         try:
-            if look is not None:
-                looking = _known(look, await self._looker.look(batch, look))
+            if rules is not None:
+                validate = _cached_verdict(rules, await self._validator.look(batch, rules))
         finally:
-            if before is not None:
-                await asyncio.wait({before})
+            if previous is not None:
+                await asyncio.wait({previous})
         while True:
             try:
-                return await append(batch, looking)
-            except LongLook as error:  # only behind others, or other settings have come meanwhile
-                looking = _known(error.look, await self._looker.look(batch, error.look))
+                return await append(batch, validate)
+            except LongLook as error:  # The batch was queued only for ordering, or the topic's settings have changed.
+                validate = _cached_verdict(error.look, await self._validator.look(batch, error.look))
 
-    def _ended(self, partition: Partition, task: "asyncio.Task[_Done]", size_bytes: int) -> None:
-        self._held_bytes -= size_bytes
+    def _on_done(self, partition: Partition, task: "asyncio.Task[_Result]", size_bytes: int) -> None:
+        self._queued_bytes -= size_bytes
         self._tasks.discard(task)
         if self.last.get(partition) is task:
             del self.last[partition]
 
     async def close(self) -> None:
-        """Return when all that came has been appended."""
+        """Wait until all queued batches are appended, then close the validator."""
         if self._tasks:
             await asyncio.wait(self._tasks)
-        await self._looker.close()
+        await self._validator.close()
 
 
-def _seen(result: "asyncio.Future[_Done]") -> None:
-    """Whoever waited may be gone: what nobody expected must be heard of all the same."""
+def _report_unexpected(result: "asyncio.Future[_Result]") -> None:
+    """Report unexpected errors, even if the client has disconnected."""
     error = None if result.cancelled() else result.exception()
     if error is not None and not isinstance(error, (TierdError, OSError)):
         result.get_loop().call_exception_handler({"message": "an append failed", "exception": error})
 
 
-def _known(asked: Look, verdict: Verdict) -> Looking:
-    def looking(batch: memoryview, header: BatchHeader, look: Look) -> Verdict:
-        if look != asked:
-            raise LongLook(look)
+def _cached_verdict(validated_rules: Look, verdict: Verdict) -> Looking:
+    def validate(batch: memoryview, header: BatchHeader, rules: Look) -> Verdict:
+        if rules != validated_rules:
+            raise LongLook(rules)
         return verdict
 
-    return looking
+    return validate

@@ -1,6 +1,6 @@
-"""Partitions are made, and their directories leave: what the disk has to do with it, for threads.
+"""The disk work of creating and deleting partition directories, which runs in threads.
 
-The loop plans (`Partitions.making`, `Partitions.withdraw`) and takes what has become of it; meanwhile it serves others.
+`PartitionManager.plan_creation` and `withdraw` prepare the jobs on the event loop.
 """
 
 import logging
@@ -22,76 +22,76 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Making:
-    """One partition that is to be made, begun at 0 in *epoch*."""
+    """A job that creates the log of one partition, starting at offset 0 in leader epoch *epoch*."""
 
     name: TopicPartition
     topic_id: Uuid
     settings: TopicSettings
     epoch: int | None
-    """None: it is not begun."""
+    """None to create the log without beginning an epoch."""
     homes: Sequence[Home]
-    """Where, in order of preference."""
+    """In order of preference."""
 
     def run(self) -> Log:
-        """Any thread. Raises DiskFull, OSError."""
-        _, made = make_log(self.homes, self.name, self.topic_id, self.settings, self.epoch)
-        return made
+        """Any thread. Raise DiskFull or OSError."""
+        _, created = make_log(self.homes, self.name, self.topic_id, self.settings, self.epoch)
+        return created
 
 
 def make_log(
-    homes: Iterable[Home], name: TopicPartition, topic_id: Uuid, settings: TopicSettings, epoch: int | None = None
+    data_dirs: Iterable[Home], name: TopicPartition, topic_id: Uuid, settings: TopicSettings, epoch: int | None = None
 ) -> tuple[LogDirectory, Log]:
-    """In the first of *homes*, in the next one when that one fails or is full; begun at 0 when there is an *epoch*.
+    """Create a log in the first directory that is online and has space. With an *epoch*, begin it at offset 0.
 
-    Any thread: it is for the loop to have the directory adopt it. Raises DiskFull, OSError.
+    Any thread; the event loop must then have the directory adopt the log. Raise DiskFull or OSError.
     """
-    last: DiskFull | OSError | None = None
-    for home in homes:
-        directory = home.directory
-        if directory is None or not home.online:
+    last_error: DiskFull | OSError | None = None
+    for data_dir in data_dirs:
+        directory = data_dir.directory
+        if directory is None or not data_dir.online:
             continue
         try:
-            made = directory.make(name, topic_id, settings)
+            created = directory.make(name, topic_id, settings)
             if epoch is not None:
-                made.begin(epoch, 0)
+                created.begin(epoch, 0)
         except (DiskFull, OSError) as error:
-            log.error("partition not made", extra={"directory": str(home.path), "why": str(error)})
-            last = error
+            log.error("cannot create partition", extra={"directory": str(data_dir.path), "why": str(error)})
+            last_error = error
         else:
-            return directory, made
-    raise last or DiskFull("no data directory is left to make a partition in")
+            return directory, created
+    raise last_error or DiskFull("cannot create partition: no data directory is online")
 
 
 @dataclass(slots=True)
 class Removal:
-    """The directories of partitions that nobody gets at any more, by data directory."""
+    """A job that removes the directories of withdrawn partitions, grouped by data directory."""
 
     parts: dict[LogDirectory, list[tuple[Partition, Leaving]]]
     checkpoints: Sequence[Callable[[], None]]
-    """What writes the directories' checkpoints without them."""
+    """Jobs that rewrite the checkpoints without these partitions."""
 
     def run(self) -> list[PartitionId]:
-        """Rename all of them, durable when this returns; those that are gone. Any thread."""
+        """Durably rename the directories for deletion, and return the partitions that succeeded. Any thread."""
         for write in self.checkpoints:
             try:
                 write()
             except (DiskFull, OSError) as full:
-                # A new partition of one of these names strikes the old one out first.
-                log.error("checkpoint not written", extra={"why": str(full)})
-        gone = []
+                # Harmless: creating a partition with the same name first removes the stale entry.
+                log.error("cannot write checkpoint", extra={"why": str(full)})
+        removed = []
         for directory, rows in self.parts.items():
-            failed = directory.doomed.doom_all([leaving for _, leaving in rows])
-            for partition, leaving in rows:
-                if (error := failed.get(leaving.partition)) is None:
-                    gone.append(partition.id)
+            failed = directory.doomed.doom_all([pending for _, pending in rows])
+            for partition, pending in rows:
+                if (error := failed.get(pending.partition)) is None:
+                    removed.append(partition.id)
                 else:
-                    # The registry has the deletion: the next start that can, goes on with it.
-                    log.error("deletion waits", extra={"partition": str(partition), "why": str(error)})
-        return gone
+                    # The deletion is in the registry, so a later startup completes it.
+                    log.error("deletion postponed", extra={"partition": str(partition), "why": str(error)})
+        return removed
 
 
 def removal(rows: Iterable[tuple[LogDirectory, Partition]]) -> Removal:
-    """Take the partitions' logs out of their directories. Loop thread only."""
+    """Detach the partitions' logs from their data directories. Event loop thread only."""
     parts: dict[LogDirectory, list[tuple[Partition, Leaving]]] = defaultdict(list)
     for directory, partition in rows:
         parts[directory].append((partition, directory.withdraw(partition.name)))

@@ -1,4 +1,4 @@
-"""Ends of transactions, written where their records are: user topics and `__consumer_offsets` alike."""
+"""Writes transaction markers (commit or abort) to user topics and to `__consumer_offsets`."""
 
 import logging
 from collections.abc import Awaitable, Callable, Iterable
@@ -21,22 +21,21 @@ from tierd.wire.errors import ErrorCode
 
 log = logging.getLogger(__name__)
 
-_A_TURN = 64
-"""Markers written before the loop serves others again."""
+_MARKERS_PER_YIELD = 64
 
 
 class HeldOffsets(Protocol):
-    """What the groups must hear of transactions that committed offsets."""
+    """The group coordinator's side of transactions that commit offsets."""
 
     async def ready(self, partition: int) -> bool:
-        """Read that partition of `__consumer_offsets` when it has not been yet; False when that cannot be done now."""
+        """Load the partition of `__consumer_offsets` if necessary. Return False if that is not possible now."""
 
     def ended(self, partition: int, producer_id: int, *, commit: bool) -> None:
-        """The marker is in the log: let what the transaction committed be seen, or drop it."""
+        """Called after the marker is written: make the transaction's offsets visible, or discard them."""
 
 
 class Markers:
-    """Implements `transactions.ports.Markers`. Loop thread only."""
+    """Implements the transaction coordinator's marker protocol. Event loop thread only."""
 
     def __init__(
         self,
@@ -56,33 +55,33 @@ class Markers:
         self._appended = appended
 
     async def write(self, marker: Marker, partitions: Iterable[TopicPartition]) -> dict[TopicPartition, ErrorCode]:
-        """See the protocol."""
-        done: dict[TopicPartition, ErrorCode] = {}
-        waits: list[tuple[TopicPartition, Awaitable[None]]] = []
-        async for place in in_turns(partitions, _A_TURN):
-            if place.topic == OFFSETS_TOPIC and not await self._offsets.ready(place.partition):
-                done[place] = ErrorCode.NOT_LEADER_OR_FOLLOWER  # as Kafka: its groups are still to be read
+        """Append *marker* to each partition, wait for any required flush, and return the error codes."""
+        codes: dict[TopicPartition, ErrorCode] = {}
+        flushes: list[tuple[TopicPartition, Awaitable[None]]] = []
+        async for name in in_turns(partitions, _MARKERS_PER_YIELD):
+            if name.topic == OFFSETS_TOPIC and not await self._offsets.ready(name.partition):
+                codes[name] = ErrorCode.NOT_LEADER_OR_FOLLOWER  # As in Kafka while the groups are loading.
                 continue
-            done[place], durable = self._append(place, marker)
+            codes[name], durable = self._append(name, marker)
             if durable is not None:
-                waits.append((place, durable))
-        for place, durable in waits:
+                flushes.append((name, durable))
+        for name, durable in flushes:
             try:
                 await durable
             except StorageFailed as error:
-                done[place] = code_of(error)
-        return done
+                codes[name] = code_of(error)
+        return codes
 
-    def _append(self, place: TopicPartition, marker: Marker) -> tuple[ErrorCode, Awaitable[None] | None]:
-        """The outcome, and what to wait for where the topic's settings ask for it."""
-        partition = self._partitions.get(place.topic, place.partition)
+    def _append(self, name: TopicPartition, marker: Marker) -> tuple[ErrorCode, Awaitable[None] | None]:
+        """Return the error code, and a flush to await if the topic's settings require one."""
+        partition = self._partitions.get(name.topic, name.partition)
         if partition is None:
-            return self._partitions.missing(place.topic, place.partition), None
+            return self._partitions.missing(name.topic, name.partition), None
         if self._tier is not None and partition.tiered and self._tier.claim.state is ClaimState.LOST:
             return ErrorCode.KAFKA_STORAGE_ERROR, None
-        logged = partition.log
+        local_log = partition.log
         try:
-            wrote = logged.end_transaction(
+            wrote = local_log.end_transaction(
                 *marker[:3],
                 commit=marker.commit,
                 now_ms=self._clock.now_ms(),
@@ -90,12 +89,12 @@ class Markers:
                 decided=marker.decided,
             )
         except AppendRefused as error:
-            log.warning("transaction not ended", extra={"partition": str(partition), "why": str(error)})
+            log.warning("cannot write transaction marker", extra={"partition": str(partition), "why": str(error)})
             return code_of(error), None
         except (TierdError, OSError) as error:
-            return self._partitions.met(partition, error, "transaction not ended"), None
-        if wrote and place.topic == OFFSETS_TOPIC:
-            self._offsets.ended(place.partition, marker.producer_id, commit=marker.commit)
+            return self._partitions.met(partition, error, "cannot write transaction marker"), None
+        if wrote and name.topic == OFFSETS_TOPIC:
+            self._offsets.ended(name.partition, marker.producer_id, commit=marker.commit)
         if wrote:
             self._appended(partition)
-        return ErrorCode.NONE, self._commits.wait(partition) if logged.commits and logged.commit_due else None
+        return ErrorCode.NONE, self._commits.wait(partition) if local_log.commits and local_log.commit_due else None

@@ -1,4 +1,4 @@
-"""What the bucket mends of a local log that an unclean stop or a damaged disk has harmed, before the log begins."""
+"""Prepares a local log for appends at startup, restoring from the bucket what a crash or a damaged disk has lost."""
 
 import asyncio
 import logging
@@ -16,129 +16,132 @@ from tierd.storage.view import Seed
 log = logging.getLogger(__name__)
 
 SEED_AGAIN_S = (0.5, 1.0, 2.0, 4.0)
-"""Pauses before a take-over asks again: as long as a start waits for a silent bucket."""
+"""Retry delays when a local log is replaced by the bucket's. They add up to the startup wait for the bucket."""
 
 
 async def begin_one(
     partition: Partition, epoch: int, tier: RemoteTier | None, *, over: bool, start_known: bool
 ) -> None:
-    """Enter *epoch* above what the bucket has. *over*: what the disk has is given up for that.
+    """Begin leader epoch *epoch* at or above the remote end offset. With *over*, discard the divergent local log.
 
-    *start_known*: a checkpoint lists the partition's log start. Raises RemoteUnavailable, CorruptFile, DiskFull,
+    *start_known* says whether a checkpoint has the log start offset. Raise RemoteUnavailable, CorruptFile, DiskFull or
     OSError.
     """
-    logged, copied_to = partition.log, partition.copied_to
-    first, seed = logged.log_end, None
+    local_log, copied_to = partition.log, partition.copied_to
+    first, seed = local_log.log_end, None
     if copied_to is not None and (copied_to > first or over):
         assert tier is not None
-        facts = {"partition": str(partition), "log_end": first, "copied_to": copied_to}
+        fields = {"partition": str(partition), "log_end": first, "copied_to": copied_to}
         if over:
-            log.warning("the disk has other records than the bucket", extra=facts)
+            log.warning("the local log has diverged from the bucket", extra=fields)
         elif not partition.taken:
-            log.warning("the disk had fallen behind the bucket", extra=facts)
-        first, seed = copied_to, await _seed(partition, tier, patient=over)
-    elif logged.forgetful and copied_to is not None and tier is not None:
+            log.warning("the local log is behind the bucket", extra=fields)
+        first, seed = copied_to, await _fetch_seed(partition, tier, retry=over)
+    elif local_log.forgetful and copied_to is not None and tier is not None:
         await recall(partition, copied_to, tier)
-    if (
-        partition.remote is not None
-    ):  # records were deleted that no copy ever had: their offsets are not given out again
+    if partition.remote is not None:
+        # Records may have been deleted before they were uploaded. Never reuse their offsets.
         first = max(first, partition.remote.log_start or 0)
     gaps = GapJudge(partition, tier)
     await gaps.judge()
-    logged.begin(epoch, first, seed, over=over)
+    local_log.begin(epoch, first, seed, over=over)
     gaps.stay()
     await make_visible(partition)
     settle_log_start(partition, known=start_known)
     partition.tell(tier)
 
 
-async def _seed(partition: Partition, tier: RemoteTier, *, patient: bool) -> Seed:
-    """*patient*: tried again for a while; what the disk has of such a partition must not be served meanwhile."""
-    pauses_s = iter(SEED_AGAIN_S if patient else ())
+async def _fetch_seed(partition: Partition, tier: RemoteTier, *, retry: bool) -> Seed:
+    """Fetch the producer state and leader epochs. Use *retry* for a divergent log, which must not be served."""
+    delays_s = iter(SEED_AGAIN_S if retry else ())
     while True:
         try:
             return await tier.seed(partition.id)
         except RemoteUnavailable as error:
-            if (pause_s := next(pauses_s, None)) is None:
+            if (pause_s := next(delays_s, None)) is None:
                 raise RemoteUnavailable(
-                    f"{partition}: the disk is behind the bucket, and what it needs to go on does not come from there:"
-                    f" {error}; start again when the bucket answers"
+                    f"{partition}: the local log is behind the bucket, and its producer state cannot be read from "
+                    f"there: {error}; start again when the bucket is reachable"
                 ) from error
-            log.warning("asked again: %s", error, extra={"partition": str(partition), "pause_s": pause_s})
+            log.warning(
+                "retrying to read producer state from the bucket: %s",
+                error,
+                extra={"partition": str(partition), "pause_s": pause_s},
+            )
         await asyncio.sleep(pause_s)
 
 
 def is_behind(partition: Partition) -> bool:
-    """What it needs to go on lies in the bucket."""
+    """Return whether the bucket has offsets beyond the local log end."""
     return partition.copied_to is not None and partition.copied_to > partition.log.log_end
 
 
 def let_wait(partition: Partition) -> None:
-    """Until `begin_one`, when the bucket has answered: readers pass over no offsets that it may have."""
-    partition.log.on_loss = _judged_later
+    """Keep the partition read-only until `begin_partition`. Readers do not skip gaps that the bucket may fill."""
+    partition.log.on_loss = _ignore_loss
     log.warning(
-        "partition takes no appends until the bucket has answered: it may hold more of it than the disk",
+        "partition rejects writes until the bucket is reachable, because it may hold newer records than the disk",
         extra={"partition": str(partition), "log_end": partition.log.log_end, "copied_to": partition.copied_to},
     )
 
 
-def _judged_later() -> None:
-    """What reads find lost is asked for when the log begins."""
+def _ignore_loss() -> None:
+    """Gaps that reads find are resolved when the log begins."""
 
 
 async def recall(partition: Partition, copied_to: int, tier: RemoteTier) -> None:
-    """Take the producers and epochs that the disk has forgotten from the bucket; it goes without when that is away:
-    then an old producer is a new one here, as in Kafka."""
-    facts: dict[str, object] = {"partition": str(partition), "copied_to": copied_to}
+    """Restore the producer state and leader epochs that the disk has lost from the bucket. If that fails, earlier
+    producers are treated as new, as in Kafka."""
+    fields: dict[str, object] = {"partition": str(partition), "copied_to": copied_to}
     try:
         seed = await tier.seed(partition.id)
         await asyncio.get_running_loop().run_in_executor(None, partition.log.recall, seed, copied_to)
     except (RemoteUnavailable, CorruptFile) as error:
-        log.error("older producers and epochs are not known", extra={**facts, "why": str(error)})
+        log.error("cannot restore older producers and epochs", extra={**fields, "why": str(error)})
     else:
-        log.warning("older producers and epochs were taken from the bucket", extra=facts)
+        log.warning("older producers and epochs were taken from the bucket", extra=fields)
 
 
 async def make_visible(partition: Partition) -> None:
-    """Flush what readers may see only once it is on the disk, when an unclean stop has left such batches."""
-    logged = partition.log
-    if logged.high_watermark < logged.log_end and (job := logged.unflushed(active=True)) is not None:
+    """Flush batches that an unclean shutdown left above the high watermark, so that consumers can read them."""
+    local_log = partition.log
+    if local_log.high_watermark < local_log.log_end and (job := local_log.unflushed(active=True)) is not None:
         try:
             await asyncio.get_running_loop().run_in_executor(None, job.run)
         except (FlushPutOff, StorageFailed) as error:
             log.error("flush failed", extra={"partition": str(partition), "why": str(error)})
-        logged.flushed(job)
+        local_log.flushed(job)
 
 
 def settle_log_start(partition: Partition, *, known: bool) -> None:
-    """Log start is the largest that checkpoint (*known*: it lists the partition) and bucket know.
+    """Set the log start offset to the larger of the checkpoint's (*known*: it has an entry) and the bucket's.
 
-    A missing entry never means the first local base while the bucket has older segments (FORMAT.md, "Checkpoints").
-    Where there is an entry, older segments that the bucket does not show are lost there: they do not move it.
+    A missing entry does not mean the first local segment if the bucket has older ones (FORMAT.md, "Checkpoints"). If
+    there is an entry, segments missing from the bucket count as lost and do not move the log start offset.
     """
-    logged, remote = partition.log, partition.remote
+    local_log, remote = partition.log, partition.remote
     start = 0 if remote is None else remote.log_start or 0
     if not known:
         oldest = None if remote is None else remote.start
-        start = max(start, logged.local_start if oldest is None else min(oldest, logged.local_start))
-        if start < logged.local_start and not partition.taken:
+        start = max(start, local_log.local_start if oldest is None else min(oldest, local_log.local_start))
+        if start < local_log.local_start and not partition.taken:
             log.warning(
                 "log start was lost, taken from the bucket", extra={"partition": str(partition), "start": start}
             )
-    if start > logged.log_start:
-        logged.move_log_start(start)
-    logged.start_known = True
+    if start > local_log.log_start:
+        local_log.move_log_start(start)
+    local_log.start_known = True
 
 
 def refuse_untiered(partitions: Iterable[Partition], remotes: Mapping[PartitionId, RemotePartition]) -> None:
-    """Raises StartRefused when the settings say of a partition that it is not tiered, and a part of it lies in the
-    bucket alone: as an untiered log it would begin where the disk does, and the bucket would forget the rest."""
+    """Raise StartRefused if tiering is disabled for a partition with remote-only records. Its log would start at the
+    local start offset, and the older records would be dropped from the bucket."""
     for partition in partitions:
         remote, local_start = remotes.get(partition.id), partition.log.local_start
         if partition.tiered or partition.internal or remote is None or remote.start is None:
             continue
         if remote.start < local_start:
             raise StartRefused(
-                f"remote.storage.enable=false for {partition}, but its offsets {remote.start} to {local_start - 1} lie "
-                "only in the bucket: set remote.log.copy.disable=true to copy no more, or delete the topic"
+                f"remote.storage.enable=false for {partition}, but its offsets {remote.start} to {local_start - 1} "
+                "are only in the bucket; set remote.log.copy.disable=true to stop uploads, or delete the topic"
             )

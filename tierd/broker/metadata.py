@@ -1,4 +1,4 @@
-"""Metadata: who leads what, and topics made on first mention."""
+"""The Metadata handler: describes topics and their leaders, and auto-creates topics."""
 
 import logging
 from typing import Any
@@ -18,14 +18,13 @@ from tierd.wire.header import RequestHeader
 
 log = logging.getLogger(__name__)
 
-_MOST_CREATED = 100
-"""Topics that one request may make; who asks again for the others gets them then."""
-_TOPICS_A_TURN = 50
-"""Topics shown before others get their turn."""
+_MAX_AUTO_CREATED = 100
+"""Topics auto-created per request. The rest are created when the client retries."""
+_TOPICS_PER_YIELD = 50
 
 
 class Metadata:
-    """The handler of the Metadata API."""
+    """Event loop thread only."""
 
     def __init__(
         self,
@@ -59,32 +58,32 @@ class Metadata:
         }
 
     async def _with_operations(self, header: RequestHeader, request: Any) -> list[dict[str, object]]:
-        rows = await self._wanted(header, request)
+        rows = await self._requested_rows(header, request)
         if getattr(request, "include_topic_authorized_operations", False):
             known = {"topic_authorized_operations": TOPIC_OPERATIONS}
             return [row if row["name"] is None else {**row, **known} for row in rows]
         return rows
 
-    async def _wanted(self, header: RequestHeader, request: Any) -> list[dict[str, object]]:
+    async def _requested_rows(self, header: RequestHeader, request: Any) -> list[dict[str, object]]:
         if request.topics is None or (header.version == 0 and not request.topics):
-            return await self._all()
+            return await self._all_rows()
         may_create = self._auto_create and getattr(request, "allow_auto_topic_creation", True)
-        left = _MOST_CREATED if may_create else 0
+        creations_left = _MAX_AUTO_CREATED if may_create else 0
         rows = []
-        async for asked in in_turns(dict.fromkeys(request.topics), _TOPICS_A_TURN):
-            topic_id = getattr(asked, "topic_id", None)
-            if topic_id is not None and asked.name is None:
+        async for requested in in_turns(dict.fromkeys(request.topics), _TOPICS_PER_YIELD):
+            topic_id = getattr(requested, "topic_id", None)
+            if topic_id is not None and requested.name is None:
                 rows.append(self._by_id(topic_id))
             else:
-                name = asked.name or ""
+                name = requested.name or ""
                 known = self._partitions.topic(name) is not None
-                rows.append(await self._by_name(name, left > 0))
-                left -= not known
+                rows.append(await self._by_name(name, creations_left > 0))
+                creations_left -= not known
         return rows
 
-    async def _all(self) -> list[dict[str, object]]:
+    async def _all_rows(self) -> list[dict[str, object]]:
         rows = []
-        async for name in in_turns(sorted(topic.name for topic in self._partitions.topics()), _TOPICS_A_TURN):
+        async for name in in_turns(sorted(topic.name for topic in self._partitions.topics()), _TOPICS_PER_YIELD):
             topic = self._partitions.topic(name)
             if topic is not None:
                 rows.append(self.shown(topic))
@@ -92,30 +91,30 @@ class Metadata:
 
     def _by_id(self, topic_id: UUID) -> dict[str, object]:
         topic = self._partitions.topic_by_id(Uuid(topic_id.bytes))
-        return _unknown(None, topic_id, ErrorCode.UNKNOWN_TOPIC_ID) if topic is None else self.shown(topic)
+        return _error_row(None, topic_id, ErrorCode.UNKNOWN_TOPIC_ID) if topic is None else self.shown(topic)
 
     async def _by_name(self, name: str, may_create: bool) -> dict[str, object]:
         topic = self._partitions.topic(name)
         if topic is not None:
             return self.shown(topic)
         if problem(name) is not None:
-            return _unknown(name, None, ErrorCode.INVALID_TOPIC_EXCEPTION)
+            return _error_row(name, None, ErrorCode.INVALID_TOPIC_EXCEPTION)
         if not may_create or is_internal(name):
-            return _unknown(name, None, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
+            return _error_row(name, None, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
         try:
             return self.shown(await self._topics.ensure(name, self._default_partitions))
         except TopicRefused as error:
-            return _unknown(name, None, error.code)
+            return _error_row(name, None, error.code)
         except (DiskFull, OSError) as error:
-            log.error("topic not created", extra={"topic": name, "why": str(error)})
-            return _unknown(name, None, ErrorCode.KAFKA_STORAGE_ERROR)
+            log.error("cannot create topic", extra={"topic": name, "why": str(error)})
+            return _error_row(name, None, ErrorCode.KAFKA_STORAGE_ERROR)
 
     def shown(self, topic: Topic) -> dict[str, object]:
-        """A topic with all its partitions."""
+        """Return the response entry of a topic with all its partitions."""
         return {**self.head(topic), "partitions": [self.partition(topic, n) for n in range(topic.row.partitions)]}
 
     def head(self, topic: Topic) -> dict[str, object]:
-        """A topic without its partitions."""
+        """Return the response entry of a topic without its partitions."""
         return {
             "error_code": 0,
             "name": topic.name,
@@ -126,13 +125,13 @@ class Metadata:
     def partition(self, topic: Topic, number: int) -> dict[str, object]:
         leader = self._partitions.leader_of(topic, number)
         if leader is None:
-            away = topic.offline.get(number)
-            replicas = () if away is None else (self._node_id,)
+            outage = topic.offline.get(number)
+            replicas = () if outage is None else (self._node_id,)
             return {
                 "error_code": ErrorCode.LEADER_NOT_AVAILABLE,
                 "partition_index": number,
                 "leader_id": -1,
-                "leader_epoch": -1 if away is None or away.log is None else away.log.leader_epoch,
+                "leader_epoch": -1 if outage is None or outage.log is None else outage.log.leader_epoch,
                 "replica_nodes": replicas,
                 "isr_nodes": replicas,
                 "offline_replicas": replicas,
@@ -148,5 +147,5 @@ class Metadata:
         }
 
 
-def _unknown(name: str | None, topic_id: UUID | None, code: ErrorCode) -> dict[str, object]:
+def _error_row(name: str | None, topic_id: UUID | None, code: ErrorCode) -> dict[str, object]:
     return {"error_code": code, "name": name, "topic_id": topic_id, "is_internal": False, "partitions": ()}

@@ -1,9 +1,9 @@
-"""Moves partitions to other data directories while they serve, one at a time (AlterReplicaLogDirs).
+"""Moves partitions between data directories while they stay online, one at a time (AlterReplicaLogDirs).
 
-A copy is made in a `-future` folder of the target and follows the log. When little is missing the rest is copied on
-the loop, so that nothing comes in between; the copy gets the partition's name, the log goes on there, and the old
-folder is dropped. The registry says at each step which of the two counts (settling.py): a stop at any of them leaves
-one whole copy. What lies in the bucket is known by the topic's id and does not move.
+The log is copied to a `-future` directory in the target until the copy has nearly caught up. The remainder is copied on
+the event loop, so that no append can intervene. Then the copy is renamed, the log switches to it, and the old directory
+is removed. At every step the registry records which copy is authoritative (see `move_recovery`), so a crash leaves one
+complete copy. Remote segments are keyed by topic id and do not move.
 """
 
 import asyncio
@@ -30,14 +30,14 @@ log = logging.getLogger(__name__)
 _Result = TypeVar("_Result")
 
 SWAP_BYTES = 2 * 1024 * 1024
-"""So little may be missing when the last round runs on the loop: a few milliseconds of writing."""
-_CLEANING_S = 1.0
-"""How often a move looks whether a compaction that holds it up is over."""
+"""The most that the final round copies on the event loop, which takes a few milliseconds."""
+_BUSY_POLL_S = 1.0
+"""How often a move checks whether a compaction or repair that blocks it has finished."""
 
 
 @dataclass(slots=True, eq=False)
 class Move:
-    """One partition on its way, or waiting for its turn."""
+    """A move that is in progress or queued."""
 
     partition: Partition
     target: Home
@@ -50,7 +50,7 @@ class Move:
 
 
 class Moves:
-    """Loop thread only, but for the rounds of a copy."""
+    """Event loop thread only; the copy rounds run in a thread."""
 
     def __init__(self, partitions: Partitions, tier: RemoteTier | None, *, swap_bytes: int = SWAP_BYTES) -> None:
         self._partitions = partitions
@@ -58,13 +58,13 @@ class Moves:
         self._swap_bytes = swap_bytes
         self._moves: dict[PartitionId, Move] = {}
         self.idle = asyncio.Event()
-        """Set while no partition is on its way or waits for its turn."""
+        """Set while no move is in progress or queued."""
         self.idle.set()
         self._queue: asyncio.Queue[Move] = asyncio.Queue()
         self._thread = ThreadPoolExecutor(1, "move")
-        self._noting = asyncio.Lock()
-        """Held while it is decided what the registry's row of a move becomes, and until that is written."""
-        self._ongoing = Ongoing()
+        self._registry_lock = asyncio.Lock()
+        """Held from deciding on a change to a move's registry row until it is written."""
+        self._tasks = Ongoing()
         self._stopping = False
         self._stopped = asyncio.Event()
 
@@ -75,31 +75,31 @@ class Moves:
         return self._moves.get(part)
 
     async def resume(self) -> None:
-        """Begin anew what a stop interrupted."""
+        """Restart the moves that a shutdown interrupted."""
         for part, target in self._partitions.outages.unfinished:
             partition = self._partitions.by_id(part)
             if partition is not None and target.online:
                 await self.begin(partition, target)
 
     async def begin(self, partition: Partition, target: Home) -> None:
-        """Move *partition* to *target*, where it may be or go already; any other move of it ends. Raises DiskFull."""
-        await self._ongoing.whole(self._begin(partition, target))
+        """Move *partition* to *target*, cancelling any move of it to another directory. Raise DiskFull."""
+        await self._tasks.whole(self._begin(partition, target))
 
     async def _begin(self, partition: Partition, target: Home) -> None:
-        async with self._noting:
-            known = self._moves.get(partition.id)
-            if known is not None and known.target is target:
+        async with self._registry_lock:
+            existing = self._moves.get(partition.id)
+            if existing is not None and existing.target is target:
                 return
-            if known is not None:
-                self._forget(known)
-                if known.copy is None:
+            if existing is not None:
+                self._forget(existing)
+                if existing.copy is None:
                     await asyncio.to_thread(self._partitions.registry.end_move, partition.id)
             source = self._partitions.homes.of(partition.log)
             if source is target:
                 return
             assert source.id is not None
             assert target.id is not None
-            folder = names.marked_directory(partition.name, UUID(int=0), names.DirectoryMark.FUTURE)  # none yet
+            folder = names.marked_directory(partition.name, UUID(int=0), names.DirectoryMark.FUTURE)  # A placeholder.
             row = MoveRow(part=partition.id, source=source.id, target=target.id, folder=folder)
             await asyncio.to_thread(self._partitions.registry.note_move, row)
             move = self._moves[partition.id] = Move(partition, target)
@@ -115,13 +115,13 @@ class Moves:
             self.idle.set()
 
     async def run(self) -> None:
-        """Until `stop`. Moves that are not done then begin anew at the next start."""
+        """Run queued moves until `stop` is called. Unfinished moves restart at the next startup."""
         try:
             while (move := await self._next()) is not None:
                 if not move.cancelled:
                     await self._move(move)
         finally:
-            await self._ongoing.settle()
+            await self._tasks.settle()
             self._thread.shutdown(wait=True)
 
     def stop(self) -> None:
@@ -138,94 +138,93 @@ class Moves:
         waiting.cancel()
         return None
 
-    # One move.
-
-    def _ended(self, move: Move) -> bool:
-        """Whether there is no sense in going on; asked by the copying thread, too."""
+    def _should_abort(self, move: Move) -> bool:
+        """Also called by the copy thread."""
         return self._stopping or move.cancelled or move.partition.deleted or move.partition.offline
 
     async def _move(self, move: Move) -> None:
-        partition, homes = move.partition, self._partitions.homes
-        source = homes.of(partition.log)
-        if self._ended(move) or not move.target.online or source.directory is None:
+        partition, data_dirs = move.partition, self._partitions.homes
+        source = data_dirs.of(partition.log)
+        if self._should_abort(move) or not move.target.online or source.directory is None:
             if self._moves.get(partition.id) is move:
-                self._forget(move)  # the next start looks at its row again
+                self._forget(move)  # The registry row stays for the next startup.
             return
         assert move.target.directory is not None
         assert source.id is not None
         assert move.target.id is not None
         copy = move.copy = move.target.directory.copy_of(partition.log, source.directory)
         row = MoveRow(part=partition.id, source=source.id, target=move.target.id, folder=copy.target.name)
-        facts = {"partition": str(partition), "from": str(source.path), "to": str(move.target.path)}
-        log.info("move begun", extra=facts)
+        fields = {"partition": str(partition), "from": str(source.path), "to": str(move.target.path)}
+        log.info("move started", extra=fields)
         try:
-            await self._note(move, row)
-            await self._follow(move, copy)
-            if self._ended(move):
-                raise CopyStopped(f"move of {partition} given up")
+            await self._save(move, row)
+            await self._catch_up(move, copy)
+            if self._should_abort(move):
+                raise CopyStopped(f"move of {partition} aborted")
             self._swap(move, copy, source, row)
         except CopyStopped:
-            await self._give_up(move, row)
+            await self._abort(move, row)
         except (DiskFull, CorruptFile, OSError) as error:
-            log.error("move given up", extra={**facts, "why": str(error)})
-            await self._give_up(move, row)
+            log.error("move failed", extra={**fields, "why": str(error)})
+            await self._abort(move, row)
         else:
-            log.info("moved", extra={**facts, "bytes": partition.log.size_bytes})
+            log.info("move finished", extra={**fields, "bytes": partition.log.size_bytes})
             self._forget(move)
 
-    async def _note(self, move: Move, row: MoveRow) -> None:
-        async with self._noting:
-            if self._ended(move):
-                raise CopyStopped(f"move of {move.partition} given up")
+    async def _save(self, move: Move, row: MoveRow) -> None:
+        async with self._registry_lock:
+            if self._should_abort(move):
+                raise CopyStopped(f"move of {move.partition} aborted")
             await asyncio.to_thread(self._partitions.registry.note_move, row)
 
-    async def _follow(self, move: Move, copy: FolderCopy) -> None:
-        """Rounds in a thread, until little is missing and nothing but appends changes the files."""
-        logged = move.partition.log
+    async def _catch_up(self, move: Move, copy: FolderCopy) -> None:
+        """Copy in a thread until little remains and only appends are changing the files."""
+        local_log = move.partition.log
         await self._in_thread(copy.begin)
         while True:
-            name, size_bytes = logged.active_log()
-            repairs = logged.repairs
-            await self._in_thread(lambda n=name, s=size_bytes: copy.round(n, s, lambda: self._ended(move)))  # type: ignore[misc]
-            busy = logged.compaction.running or logged.repairing
-            same = logged.repairs == repairs  # else what was cut would be copied anew on the loop
-            if same and not busy and logged.size_bytes - copy.size_bytes <= self._swap_bytes:
+            name, size_bytes = local_log.active_log()
+            repairs = local_log.repairs
+            await self._in_thread(lambda n=name, s=size_bytes: copy.round(n, s, lambda: self._should_abort(move)))  # type: ignore[misc]
+            busy = local_log.compaction.running or local_log.repairing
+            # After a repair, the truncated files would be copied again on the event loop.
+            unrepaired = local_log.repairs == repairs
+            if unrepaired and not busy and local_log.size_bytes - copy.size_bytes <= self._swap_bytes:
                 return
-            if self._ended(move):
+            if self._should_abort(move):
                 return
             if busy:
-                await asyncio.sleep(_CLEANING_S)
+                await asyncio.sleep(_BUSY_POLL_S)
 
     async def _in_thread(self, work: Callable[[], _Result]) -> _Result:
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)
 
     def _swap(self, move: Move, copy: FolderCopy, source: Home, row: MoveRow) -> None:
-        """Nothing else runs while this does. Raises DiskFull, OSError: then the log is where it was."""
+        """Switch to the copy without yielding. On DiskFull or OSError, the log stays in the source directory."""
         partition, registry = move.partition, self._partitions.registry
-        logged = partition.log
+        local_log = partition.log
         assert source.directory is not None
         assert move.target.directory is not None
-        logged.settle_files()
-        copy.round(*logged.active_log())
+        local_log.settle_files()
+        copy.round(*local_log.active_log())
         registry.note_move(replace(row, swapped=True))
         try:
-            move.target.directory.take_in(logged, copy)
+            move.target.directory.take_in(local_log, copy)
         except (DiskFull, OSError):
-            registry.note_move(row)  # before the next append: from here on only the source has all
+            registry.note_move(row)  # Must precede the next append, after which only the source is complete.
             raise
         try:
             source.directory.let_go(partition.name)
             registry.place({partition.id: row.target})
             registry.end_move(partition.id)
         except (DiskFull, OSError) as error:
-            # The next start finds the row of the move, and does it.
-            log.error("old place not forgotten yet", extra={"partition": str(partition), "why": str(error)})
+            # The next startup finds the move in the registry and completes it.
+            log.error("cannot clean up after the move", extra={"partition": str(partition), "why": str(error)})
         partition.tell(self._tier)
 
-    async def _give_up(self, move: Move, row: MoveRow) -> None:
-        """Drop the copy, also at a stop, after which the move begins anew: a Kafka that opens the directory would take
-        it for whole. What cannot be dropped now is dropped at the next start, for the row of the move stays."""
-        async with self._noting:
+    async def _abort(self, move: Move, row: MoveRow) -> None:
+        """Delete the partial copy, even at shutdown: Kafka would take it for complete if it opened the directory. If
+        that fails, the move stays in the registry and the next startup deletes the copy."""
+        async with self._registry_lock:
             current = self._moves.get(row.part)
             directory = move.target.directory
             if directory is not None and move.target.online:
@@ -234,6 +233,6 @@ class Moves:
                     if current is None or (current is move and not self._stopping):
                         await asyncio.to_thread(self._partitions.registry.end_move, row.part)
                 except (DiskFull, OSError) as error:
-                    log.error("a copy stays for now", extra={"folder": row.folder, "why": str(error)})
+                    log.error("cannot delete the partial copy", extra={"folder": row.folder, "why": str(error)})
             if current is move:
                 self._forget(move)

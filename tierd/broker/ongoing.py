@@ -1,4 +1,4 @@
-"""Work that goes on whoever waits for it: a client that leaves does not leave a topic half made."""
+"""asyncio helpers: background tasks that outlive their caller, and long loops that yield to other work."""
 
 import asyncio
 from collections.abc import Callable, Coroutine
@@ -9,22 +9,20 @@ from tierd.base.errors import TierdError
 _T = TypeVar("_T")
 
 
-def _handled_by_the_loop(error: BaseException) -> None:
-    asyncio.get_running_loop().call_exception_handler(
-        {"message": "work that nobody waits for failed", "exception": error}
-    )
+def _report_to_loop(error: BaseException) -> None:
+    asyncio.get_running_loop().call_exception_handler({"message": "background task failed", "exception": error})
 
 
 class Ongoing:
-    """The tasks of one owner; it waits for them at its end. Loop thread only.
+    """Tasks that continue if their caller is cancelled, so that a disconnect cannot leave a topic half created.
 
-    An error that is none of *expected* is a fault of ours, of which somebody must hear although the one who waited may
-    be gone: *broken* gets it, by default the loop's exception handler.
+    The owner drains them at shutdown. An error that is not *expected* is a bug and goes to *broken* (by default the
+    loop's exception handler), even if the caller is gone. Event loop thread only.
     """
 
     def __init__(
         self,
-        broken: Callable[[BaseException], None] = _handled_by_the_loop,
+        broken: Callable[[BaseException], None] = _report_to_loop,
         expected: tuple[type[BaseException], ...] = (TierdError, OSError),
     ) -> None:
         self._broken = broken
@@ -32,24 +30,25 @@ class Ongoing:
         self._tasks: set[asyncio.Task[Any]] = set()
 
     def begin(self, work: Coroutine[Any, Any, _T]) -> "asyncio.Task[_T]":
-        """Run it; whoever awaits the task itself can cancel it."""
+        """Start *work*. Cancelling a caller that awaits the returned task also cancels the task."""
         task = asyncio.create_task(work)
         self._tasks.add(task)
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._on_done)
         return task
 
     async def whole(self, work: Coroutine[Any, Any, _T]) -> _T:
-        """Run it and wait; who is cancelled in the wait leaves it running."""
+        """Run *work* and return its result. Cancelling the caller does not cancel the work."""
         return await asyncio.shield(self.begin(work))
 
     async def settle(self, timeout_s: float | None = None) -> None:
-        """Wait until all have ended, also those that begin meanwhile; give up those that have not in *timeout_s*."""
+        """Wait for all tasks, including those started meanwhile. Cancel any that are still running after
+        *timeout_s*."""
         while self._tasks:
             _, late = await asyncio.wait(set(self._tasks), timeout=timeout_s)
             for task in late:
                 task.cancel()
 
-    def _ended(self, task: "asyncio.Task[Any]") -> None:
+    def _on_done(self, task: "asyncio.Task[Any]") -> None:
         self._tasks.discard(task)
         error = None if task.cancelled() else task.exception()
         if error is not None and not isinstance(error, self._expected):

@@ -1,17 +1,17 @@
-"""What a client may do with a group, topic or the cluster: Kafka's operations, and answers' bits for them."""
+"""Kafka's ACL operations, and the "authorized operations" bit fields of responses."""
 
 from enum import IntEnum
 from typing import Final
 
 
 class Operation(IntEnum):
-    """Kafka's AclOperation; the value is on the wire, and the bit."""
+    """Kafka's AclOperation. The value is both the wire code and the bit position."""
 
     UNKNOWN = 0
     ANY = 1
     """Only in filters."""
     ALL = 2
-    """Only in rules."""
+    """Only in ACLs."""
     READ = 3
     WRITE = 4
     CREATE = 5
@@ -32,7 +32,7 @@ def bits(*operations: Operation) -> int:
 
 
 NOT_ASKED: Final = -(1 << 31)
-"""The answer when the request did not ask."""
+"""Returned when the request did not ask for authorized operations."""
 _CONFIGS: Final = (Operation.DESCRIBE_CONFIGS, Operation.ALTER_CONFIGS)
 OF_GROUP: Final = (Operation.READ, Operation.DELETE, Operation.DESCRIBE, *_CONFIGS)
 OF_TOPIC: Final = (*OF_GROUP, Operation.WRITE, Operation.CREATE, Operation.ALTER)
@@ -47,5 +47,5 @@ OF_CLUSTER: Final = (
 GROUP_OPERATIONS: Final = bits(*OF_GROUP)
 TOPIC_OPERATIONS: Final = bits(*OF_TOPIC)
 CLUSTER_OPERATIONS: Final = bits(*OF_CLUSTER)
-"""All that there are of each: without access rules nobody is held to less."""
-assert TOPIC_OPERATIONS == 3576  # recorded
+"""Every operation of each resource type: what a client may do when ACLs are not enforced."""
+assert TOPIC_OPERATIONS == 3576  # The value that Kafka returns.

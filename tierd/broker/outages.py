@@ -1,11 +1,13 @@
-"""Partitions that nobody gets at, since their data directory is offline: which, where, and since when.
+"""Tracks the partitions that are unavailable because their data directory is offline.
 
-Where every partition lies is in the registry, so that a start that must do without a directory knows what is in it
-and does not make it anew.
+The registry stores the placement of every partition. If a directory cannot be opened at startup, its partitions are
+therefore reported as offline instead of being recreated empty.
 """
 
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+from typing import Any
 
 from tierd.base.ids import PartitionId
 from tierd.broker.homes import Home, Homes, Offline
@@ -16,108 +18,99 @@ from tierd.storage.log import Log
 log = logging.getLogger(__name__)
 
 NOWHERE = ""
-"""The place of partitions whose directory was declared lost: they are made again."""
+"""The placement of partitions whose directory was declared lost. They are recreated at startup."""
 
 
 class Outages:
-    """Loop thread only, but for what `watch` is given."""
+    """Event loop thread only, except for the callback that `watch` installs."""
 
-    def __init__(self, registry: Registry, homes: Homes) -> None:
+    def __init__(self, registry: Registry, data_dirs: Homes) -> None:
         self._registry = registry
-        self._homes = homes
-        self._parts: dict[PartitionId, Offline] = {}
-        self._places: dict[PartitionId, str] = {}
+        self._data_dirs = data_dirs
+        self._offline: dict[PartitionId, Offline] = {}
+        self._placements: dict[PartitionId, str] = {}
         self._hidden: dict[PartitionId, Home] = {}
         self.unfinished: list[tuple[PartitionId, Home]] = []
-        """Moves to begin anew, (partition, target), once `settle` was called."""
+        """The partition and target of each move to restart. Set by `recover_moves`."""
 
     def __iter__(self) -> Iterator[tuple[PartitionId, Offline]]:
-        return iter(list(self._parts.items()))
+        return iter(list(self._offline.items()))
 
     def get(self, part: PartitionId) -> Offline | None:
-        return self._parts.get(part)
+        return self._offline.get(part)
 
-    def add(self, part: PartitionId, home: Home | None, log: Log | None) -> Offline:
-        found = self._parts[part] = Offline(home, log)
+    def add(self, part: PartitionId, data_dir: Home | None, log: Log | None) -> Offline:
+        found = self._offline[part] = Offline(data_dir, log)
         return found
 
     def forget(self, part: PartitionId) -> None:
-        """Its topic was deleted; the next start that finds it removes it."""
-        self._parts.pop(part, None)
-
-    # The start.
+        """Called when the topic is deleted. The next startup that finds the directory removes it."""
+        self._offline.pop(part, None)
 
     def settle(self) -> None:
-        """Finish or undo moves that a stop interrupted. Raises StartRefused for a partition in two places; OSError."""
-        settled = settle_moves(self._registry, self._homes)
-        self._hidden, self.unfinished = settled.hidden, settled.again
-        refuse_doubles(self._homes)
-        self._places = self._registry.placements()
+        """Finish or undo interrupted moves. Raise OSError, or StartRefused if a partition is in two directories."""
+        recovery = settle_moves(self._registry, self._data_dirs)
+        self._hidden, self.unfinished = recovery.hidden, recovery.again
+        refuse_doubles(self._data_dirs)
+        self._placements = self._registry.placements()
 
     def counts(self, part: PartitionId) -> bool:
-        """False for a copy that may be out of date: the other one is in a directory that is offline."""
+        """Return False for a copy that may be stale because the other copy is in an offline directory."""
         return part not in self._hidden
 
     def away(self, part: PartitionId) -> Offline | None:
-        """For a partition that was not found: that it is, or may be, in a directory that is offline."""
-        home, is_away = self._away(part)
-        return self.add(part, home, None) if is_away else None
+        """Register a partition that was not found as offline, if it is or may be in an offline directory."""
+        data_dir, is_offline = self._locate(part)
+        return self.add(part, data_dir, None) if is_offline else None
 
-    def _away(self, part: PartitionId) -> tuple[Home | None, bool]:
+    def _locate(self, part: PartitionId) -> tuple[Home | None, bool]:
         if part in self._hidden:
             return self._hidden[part], True
-        offline: Sequence[Home] = self._homes.offline
-        if part in self._places:
-            home = self._homes.by_id(self._places[part])
-            if home is not None:
-                return home, not home.online
-            offline = [one for one in offline if one.id is None]
+        offline: Sequence[Home] = self._data_dirs.offline
+        if part in self._placements:
+            data_dir = self._data_dirs.by_id(self._placements[part])
+            if data_dir is not None:
+                return data_dir, not data_dir.online
+            offline = [other for other in offline if other.id is None]
         return (offline[0] if len(offline) == 1 else None), bool(offline)
 
     def lost(self, part: PartitionId, *, tiered: bool) -> bool:
-        """Whether it was in a directory that was declared lost; a *tiered* one also when it lay in one that is here and
-        has it no more: the bucket says where it goes on."""
-        place = self._places.get(part)
-        if tiered and place is not None and place != NOWHERE:
-            log.error("a partition's folder is gone", extra={"partition": str(part), "directory": place})
-        return place == NOWHERE or (tiered and place is not None)
+        """Return whether a missing partition must be recreated: its directory was declared lost, or it is *tiered* and
+        has vanished from an online directory. The bucket then determines its next offset."""
+        placement = self._placements.get(part)
+        if tiered and placement is not None and placement != NOWHERE:
+            log.error("partition directory is missing", extra={"partition": str(part), "directory": placement})
+        return placement == NOWHERE or (tiered and placement is not None)
 
     def note_places(self, parts: Iterable[tuple[PartitionId, Log]]) -> None:
-        """Let the registry know what was found where, and what is nowhere any more."""
-        now = {part: self._homes.of(found).id or "" for part, found in parts}
-        self._registry.place({part: place for part, place in now.items() if self._places.get(part) != place})
-        lost = [part for part, place in self._places.items() if part not in now and part not in self._parts]
-        self._registry.unplace(part for part in lost if self._is_online(self._places[part]))
-        self._places = {}
+        """Write the placements of the partitions found to the registry, and remove those that no longer exist."""
+        current = {part: self._data_dirs.of(found).id or "" for part, found in parts}
+        self._registry.place(
+            {part: placement for part, placement in current.items() if self._placements.get(part) != placement}
+        )
+        lost = [
+            part for part, placement in self._placements.items() if part not in current and part not in self._offline
+        ]
+        self._registry.unplace(part for part in lost if self._is_online(self._placements[part]))
+        self._placements = {}
 
     def _is_online(self, directory_id: str) -> bool:
-        home = self._homes.by_id(directory_id)
-        return home is not None and home.online
+        data_dir = self._data_dirs.by_id(directory_id)
+        return data_dir is not None and data_dir.online
 
-    # The run.
-
-    def watch(self, call: Callable[[Callable[[], None]], object], failed: Callable[[Home], None]) -> None:
-        """Tell *failed* of every directory whose disk fails from now on, or has since the start, on the loop: *call*
-        runs a function there, from any thread."""
-        for home in self._homes:
-            if home.directory is None:
+    def watch(self, call: Callable[[Callable[[], None]], Any], failed: Callable[[Home], None]) -> None:
+        """Call *failed* on the event loop for every directory that has failed or fails later. *call* schedules a
+        function on the loop from any thread."""
+        for data_dir in self._data_dirs:
+            if data_dir.directory is None:
                 continue
-            health = home.directory.health
-            health.on_failure = _caller(call, failed, home)
+            health = data_dir.directory.health
+            health.on_failure = partial(call, partial(failed, data_dir))
             if health.reason is not None:
-                failed(home)
+                failed(data_dir)
 
     def unwatch(self) -> None:
-        """The loop is about to end."""
-        for home in self._homes:
-            if home.directory is not None:
-                home.directory.health.on_failure = None
-
-
-def _caller(
-    call: Callable[[Callable[[], None]], object], failed: Callable[[Home], None], home: Home
-) -> Callable[[], None]:
-    def tell() -> None:
-        call(lambda: failed(home))
-
-    return tell
+        """Remove the callbacks before the event loop closes."""
+        for data_dir in self._data_dirs:
+            if data_dir.directory is not None:
+                data_dir.directory.health.on_failure = None

@@ -1,4 +1,4 @@
-"""One partition as the broker serves it: the local log, what the bucket has, and who waits for more."""
+"""One partition as the broker serves it: the local log, its remote state, and the requests waiting for it."""
 
 import asyncio
 import logging
@@ -12,16 +12,16 @@ from tierd.storage.log import Log
 from tierd.storage.view import PartitionView
 
 AWAY_MS = 30_000
-"""After this long without an answer of the bucket a fetch says so (error 56) instead of staying empty."""
+"""After remote reads have gone unanswered for this long, fetches return KAFKA_STORAGE_ERROR instead of no records."""
 
 log = logging.getLogger(__name__)
 
 
 class Partition:
-    """Loop thread only. Offsets [log_start, local_start) are only in the bucket, [local_start, log_end) on the disk."""
+    """Offsets [log_start, local_start) are only remote; [local_start, log_end) are local. Event loop thread only."""
 
     __slots__ = (
-        "_told",
+        "_reported",
         "_waiters",
         "archived",
         "deleted",
@@ -44,33 +44,33 @@ class Partition:
         self.name: TopicPartition = log.name
         self.id = part
         self.internal = internal
-        """One of Kafka's own topics: only the broker writes to it, never tiered."""
+        """Part of a Kafka internal topic: written only by the broker, and never tiered."""
         self.remote: RemotePartition | None = None
         self.silent_ms: int | None = None
-        """Monotonic time since which reads from the bucket have not come back; None while they do."""
+        """Monotonic time since which remote reads have gone unanswered; None if the last one completed."""
         self.tried_ms = 0
-        """Monotonic time of the last read begun from the bucket."""
+        """Monotonic time of the last remote read attempt."""
         self.unpublished_start: int | None = None
-        """Log start that DeleteRecords moved and the bucket's head does not have yet."""
+        """A log start offset set by DeleteRecords that is not yet in the head in the bucket."""
         self.unreadable: tuple[int, str] | None = None
-        """Offset whose bytes, in whichever tier, did not parse when they were last read, and why."""
+        """The offset and reason of the last read, local or remote, that found unreadable data."""
         self.unread: tuple[str, ...] = ()
-        """Of one of the broker's own topics: what it could not read of it when it looked last."""
+        """For an internal topic: what the coordinator could not read during its last load."""
         self.deleted = False
         self.offline = False
-        """Its data directory has failed: nobody gets at it until the next start."""
+        """Its data directory has failed. It is unavailable until the next startup."""
         self.archived = False
-        """Nobody writes to it here: it is in a bucket that is only read, or a Kafka broker's."""
+        """Served read-only, in archive mode or watch mode."""
         self.taken = False
-        """A recovery has made it here, empty: that the bucket has more than the disk is no loss of this disk."""
-        self._told: PartitionView | None = None
+        """Created empty by disaster recovery, so being behind the bucket does not indicate local data loss."""
+        self._reported: PartitionView | None = None
         self._waiters: dict[Callable[[], None], None] = {}
 
     def __str__(self) -> str:
         return str(self.name)
 
     def wait(self, wake: Callable[[], None]) -> None:
-        """Call *wake* on every change that a waiting fetch may care about, until `forget`."""
+        """Call *wake* on every change that may concern a waiting fetch, until `remove_waiter`."""
         self._waiters[wake] = None
 
     def forget(self, wake: Callable[[], None]) -> None:
@@ -78,7 +78,6 @@ class Partition:
 
     @property
     def awaited(self) -> bool:
-        """Whether anybody waits for a change."""
         return bool(self._waiters)
 
     async def changed(self) -> None:
@@ -91,7 +90,7 @@ class Partition:
             self.forget(event.set)
 
     def wake(self) -> None:
-        """Something was appended, moved or deleted."""
+        """Notify the waiters after an append, an offset change or a deletion."""
         if self._waiters:
             for waiter in list(self._waiters):
                 waiter()
@@ -100,46 +99,46 @@ class Partition:
         return self.log.view()
 
     def evict(self, local_start: int) -> int:
-        """See `Log.evict`. Gaps below are judged now: a repair says nothing of its gap once its segment is gone."""
-        now = self.log.evict(local_start)
-        if self.log.on_loss is not None and any(stop <= now for _, stop in self.log.found_gaps):
+        """See `Log.evict`. Also resolve evicted gaps, because a repair does not report a gap of a deleted segment."""
+        new_start = self.log.evict(local_start)
+        if self.log.on_loss is not None and any(stop <= new_start for _, stop in self.log.found_gaps):
             self.log.on_loss()
-        return now
+        return new_start
 
     def tell(self, tier: RemoteTier | None) -> None:
-        """Show the tierer the whole state. A partition that cannot be read is not shown: nothing happens to it."""
+        """Send the partition's state to the tierer. An unreadable partition is not sent, so the tierer leaves it be."""
         if tier is None or self.deleted or self.offline:
             return
         try:
-            self._told = self.log.view()
+            self._reported = self.log.view()
         except (CorruptFile, OSError) as error:
             self.unreadable = (self.log.log_start, str(error))
-            log.error("partition cannot be read", extra={"partition": str(self), "why": str(error)})
+            log.error("cannot read partition", extra={"partition": str(self), "why": str(error)})
             return
-        tier.partition_changed(self._told)
+        tier.partition_changed(self._reported)
 
     @property
     def must_tell(self) -> bool:
-        """Whether appends have changed what the tierer plans with, though housekeeping has flushed nothing.
+        """Whether the tierer's view is stale although housekeeping has flushed nothing.
 
-        That is: the active segment is no longer empty, an open transaction that held back closed segments ended, or
-        closed segments are on the disk because somebody waited for that.
+        This happens when the active segment gets its first record, when a transaction that blocked closed segments
+        ends, or when a group commit flushes closed segments.
         """
-        told = self._told
-        if told is None:
+        reported = self._reported
+        if reported is None:
             return True
-        freed = told.last_stable < told.active_base and self.log.last_stable > told.last_stable
-        closed = told.active_base < self.log.sealed
-        return freed or closed or (told.active_append_ms is None and self.log.log_end > told.active_base)
+        unblocked = reported.last_stable < reported.active_base and self.log.last_stable > reported.last_stable
+        closed = reported.active_base < self.log.sealed
+        return unblocked or closed or (reported.active_append_ms is None and self.log.log_end > reported.active_base)
 
     def reads_refused(self, now_ms: int) -> bool:
-        """Whether the bucket leaves reads of this partition without an answer, for 30 s now; *now_ms* is monotonic."""
-        silent, asked_ms = self.silent_ms, now_ms - self.tried_ms
-        return silent is not None and now_ms - silent > AWAY_MS and asked_ms <= AWAY_MS  # older says nothing about now
+        """Return whether remote reads have gone unanswered for 30 s, with a recent attempt. *now_ms* is monotonic."""
+        pending_since_ms, attempt_age_ms = self.silent_ms, now_ms - self.tried_ms
+        return pending_since_ms is not None and now_ms - pending_since_ms > AWAY_MS and attempt_age_ms <= AWAY_MS
 
     @property
     def has_id(self) -> bool:
-        """Whether anybody knows the id of its topic."""
+        """Whether the topic id is known."""
         return self.archived or self.log.read_only is None
 
     @property

@@ -27,7 +27,7 @@ class PartitionStatus:
     oldest_uncopied_ms: int | None
     compaction: object = None
     waiting: dict[str, str] | None
-    """The `reason` and `detail` why the next segment is not in the bucket."""
+    """The `reason` and `detail` that explain why the next segment is not in the bucket."""
 
     def row(self) -> dict[str, object]:
         return {name: getattr(self, name) for name in _KEYS}

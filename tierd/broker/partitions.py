@@ -1,7 +1,4 @@
-"""All partitions of this daemon: found by name or id, adopted from the data directories, begun with the run's epoch.
-
-Nothing here assumes that this node leads everything: who leads a partition is looked up (`leader_of`).
-"""
+"""The table of all topics and partitions: lookup, loading at startup, and applying changes."""
 
 import asyncio
 import logging
@@ -35,15 +32,15 @@ log = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class Topic:
-    """A live topic. `partitions` may lack numbers below `row.partitions` when only some were adopted."""
+    """A live topic. An adopted topic may lack some of the partitions below `row.partitions`."""
 
     row: TopicRow
     settings: TopicSettings
     partitions: dict[int, Partition] = field(default_factory=dict)
     offline: dict[int, Offline] = field(default_factory=dict)
-    """Those in a data directory that is offline; the others lead on."""
+    """The partitions in offline data directories. The others are still served."""
     read_only: bool = False
-    """Nobody knows its id: no registry and no bucket has it, and nothing may change."""
+    """The topic is not in the registry and cannot be changed: it has no topic id, or is in archive or watch mode."""
 
     @property
     def name(self) -> str:
@@ -59,12 +56,12 @@ class Topic:
 
     @property
     def whole(self) -> bool:
-        """Whether every partition is there, or in a directory that is offline; not while it is being made."""
+        """Whether every partition exists or is offline. False while the topic is being created."""
         return len(self.partitions) + len(self.offline) >= self.row.partitions
 
 
 class Partitions:
-    """The one place that knows topics and partitions. Loop thread only."""
+    """Owns all topics and partitions. At startup, call `load` and then `begin`. Event loop thread only."""
 
     def __init__(
         self,
@@ -76,7 +73,7 @@ class Partitions:
         node_id: int = 1,
         unusable: Iterable[Home] = (),
     ) -> None:
-        """*directories* are open; *unusable* ones could not be opened."""
+        """*directories* are open; the *unusable* ones could not be opened."""
         self.registry = registry
         self.defaults = defaults
         self.homes = Homes(directories, unusable)
@@ -89,18 +86,16 @@ class Partitions:
         """Topic names by topic id. Topics without an id are not included."""
         self._by_name: dict[tuple[str, int], Partition] = {}
         self._by_id: dict[PartitionId, Partition] = {}
-        self._known_starts: set[TopicPartition] = set()
+        self._checkpointed_starts: set[TopicPartition] = set()
         self.waiting: set[PartitionId] = set()
-        """Those that take no appends yet: only the bucket, which has not answered, knows where they go on."""
+        """Partitions that reject appends because their next offset depends on the bucket, which is unreachable."""
         self.changes = Changes()
-        self._beginning = asyncio.Lock()
-        """No partition begins twice: `begin` still runs when the claim comes that ends a wait."""
+        self._begin_lock = asyncio.Lock()
+        """Keeps a partition from beginning twice when the claim succeeds while `begin` is still running."""
         self.generation = 0
-        """Changes with every topic that comes, goes or changes."""
+        """Incremented whenever a topic is created, deleted or changed."""
         self.epoch = 0
-        """Leader epoch of this run, once `begin` was called."""
-
-    # Looking up.
+        """The leader epoch of this run. Set by `begin`."""
 
     def get(self, topic: str, partition: int) -> Partition | None:
         return self._by_name.get((topic, partition))
@@ -122,50 +117,50 @@ class Partitions:
         return self.names.get(key) if isinstance(key, bytes) else key
 
     def __iter__(self) -> Iterator[Partition]:
-        """Those that are written to and looked after; `get` finds the others, too."""
+        """Iterate over the writable partitions. `get` also finds the read-only ones."""
         return iter(list(self._by_id.values()))
 
     @property
     def read_only(self) -> list[Partition]:
-        """Those of topics whose id nobody knows."""
-        return [one for topic in self._topics.values() if topic.read_only for one in topic.partitions.values()]
+        """The partitions of read-only topics."""
+        return [part for topic in self._topics.values() if topic.read_only for part in topic.partitions.values()]
 
     def __len__(self) -> int:
         return len(self._by_id)
 
     @property
     def directories(self) -> tuple[LogDirectory, ...]:
-        """Those that are in use; `homes` has the others, too."""
+        """The online data directories."""
         return self.homes.online
 
     def leader_of(self, topic: Topic, partition: int) -> int | None:
-        """Node id of the leader; None when nobody has the partition, or nobody gets at it."""
+        """Return the leader's node id, or None if the partition is missing or offline."""
         return self._node_id if partition in topic.partitions else None
 
     def missing(self, topic: str, partition: int) -> ErrorCode:
-        """What to answer where `get` finds nothing."""
+        """Return the error code for a partition that `get` does not find."""
         known = self._topics.get(topic)
         if known is not None and partition in known.offline:
             return ErrorCode.KAFKA_STORAGE_ERROR
         return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
 
-    # Opening, in this order: load, begin.
-
     def load(self) -> None:
-        """Join registry and data directories: adopt what only the disk knows, finish deletions, make what is missing.
+        """Reconcile the registry with the data directories: finish deletions, adopt topics, create missing logs.
 
-        What a directory that is offline may have is not made anew. Raises StartRefused when one name has two topic ids,
-        or one partition two directories; OSError.
+        Partitions that may be in an offline directory are not recreated. Raise OSError, or StartRefused if a topic has
+        two ids or a partition has two directories.
         """
         self._resume_deletions()
         self.outages.settle()
-        self._known_starts = {name for one in self.directories for name in listed(one, LOG_START_CHECKPOINT)}
+        self._checkpointed_starts = {
+            name for log_dir in self.directories for name in listed(log_dir, LOG_START_CHECKPOINT)
+        }
         rows = {row.name: row for row in self.registry.topics()}
         found: dict[str, dict[int, Log]] = {}
         for directory in self.directories:
-            for name, logged in list(directory.logs.items()):
-                if self.outages.counts(PartitionId(logged.topic_id, name.partition)):
-                    found.setdefault(name.topic, {})[name.partition] = logged
+            for name, local_log in list(directory.logs.items()):
+                if self.outages.counts(PartitionId(local_log.topic_id, name.partition)):
+                    found.setdefault(name.topic, {})[name.partition] = local_log
         refuse_copies(rows, found)
         refuse_strangers(self.registry, self.homes, found)
         for topic, logs in found.items():
@@ -179,17 +174,18 @@ class Partitions:
     def _resume_deletions(self) -> None:
         deleted = {row.id for row in self.registry.deleted()}
         for directory in self.directories:
-            for name, logged in list(directory.logs.items()):
-                if logged.topic_id in deleted:
+            for name, local_log in list(directory.logs.items()):
+                if local_log.topic_id in deleted:
                     log.info("deletion resumed", extra={"partition": str(name)})
                     directory.remove(name)
 
     def _row_for(self, name: str, logs: Mapping[int, Log], row: TopicRow | None) -> TopicRow:
-        ids = {logged.topic_id for logged in logs.values()} | ({row.id} if row is not None else set())
+        ids = {local_log.topic_id for local_log in logs.values()} | ({row.id} if row is not None else set())
         if len(ids) > 1:
             raise StartRefused(
-                f"topic {name} has several ids: {', '.join(sorted(map(str, ids)))}; one of its directories, or the "
-                "state directory, belongs to another history: move it away, or give the --state that belongs here"
+                f"topic {name} has several ids: {', '.join(sorted(map(str, ids)))}; a partition directory or the "
+                "state directory belongs to an earlier topic of that name; move it away, or pass the matching "
+                "--state"
             )
         if row is None:
             row = TopicRow(
@@ -211,12 +207,13 @@ class Partitions:
             if number in logs:
                 continue
             part = PartitionId(row.id, number)
-            if (away := self.outages.away(part)) is not None:
-                topic.offline[number] = away
-            elif not row.adopted or topic.internal or self.outages.lost(part, tiered=tiered):  # groups: all are here
-                logs[number] = self._make_log(topic, number)
-        for number, logged in sorted(logs.items()):
-            self.take(topic, number, logged)
+            if (outage := self.outages.away(part)) is not None:
+                topic.offline[number] = outage
+            # An internal topic needs all its partitions, even if it was adopted.
+            elif not row.adopted or topic.internal or self.outages.lost(part, tiered=tiered):
+                logs[number] = self._create_missing_log(topic, number)
+        for number, local_log in sorted(logs.items()):
+            self.take(topic, number, local_log)
         return self._register(topic)
 
     def _register(self, topic: Topic) -> Topic:
@@ -235,12 +232,13 @@ class Partitions:
         waiting: Iterable[PartitionId] = (),
         outside: Collection[PartitionId] = (),
     ) -> None:
-        """Enter *epoch* in every partition, above what the bucket has. After this the logs accept appends.
+        """Begin leader epoch *epoch* in every partition, at or above its remote end offset. Logs then accept appends.
 
-        *waiting*: those that do so only after `begin_waiting`, as does one whose bucket fails now. *outside*: those
-        whose local log is given up for what the bucket has. Raises StartRefused, and RemoteUnavailable for these.
+        The *waiting* partitions, and those for which the bucket fails now, are left to `begin_waiting`. The local log
+        of an *outside* partition has diverged and is discarded; for these, a bucket failure raises RemoteUnavailable.
+        Also raise StartRefused.
         """
-        async with self._beginning:
+        async with self._begin_lock:
             refuse_untiered(self, remotes)
             self.epoch = epoch
             self.waiting = set(waiting)
@@ -249,7 +247,7 @@ class Partitions:
                 if partition.offline:
                     continue
                 if tier is not None and tier.claim.state is not ClaimState.HELD and is_behind(partition):
-                    self.waiting.add(partition.id)  # what it needs to go on lies in the bucket
+                    self.waiting.add(partition.id)  # Its producer state must come from the bucket.
                 if partition.id not in self.waiting:
                     await self._begin_now(partition, tier, over=partition.id in outside)
                 if partition.id in self.waiting:
@@ -262,16 +260,16 @@ class Partitions:
         except RemoteUnavailable as error:
             if over:
                 raise
-            log.warning("the bucket fails: %s", error, extra={"partition": str(partition)})
+            log.warning("cannot initialize partition from the bucket: %s", error, extra={"partition": str(partition)})
             self.waiting.add(partition.id)
 
     async def begin_waiting(self, tier: RemoteTier) -> None:
-        """The bucket has answered: what it has is known, and the claim is held.
+        """Begin the waiting partitions. Call this once the claim is held and the remote state is known.
 
-        Raises the first TierdError or OSError that one of them met; then it may be called again for what is left.
+        Try all of them, then raise the first TierdError or OSError. Call again to retry those that failed.
         """
         failed: list[TierdError | OSError] = []
-        async with self._beginning:
+        async with self._begin_lock:
             for part in sorted(self.waiting):
                 partition = self.by_id(part)
                 if partition is not None and not partition.offline:
@@ -282,31 +280,28 @@ class Partitions:
                         failed.append(error)
                         continue
                     partition.wake()
-                    log.info("partition takes appends now", extra={"partition": str(partition)})
+                    log.info("partition now accepts writes", extra={"partition": str(partition)})
                 self.waiting.discard(part)
         if failed:
             raise failed[0]
 
     async def _try_begin(self, partition: Partition, tier: RemoteTier | None, *, over: bool = False) -> None:
         try:
-            known = partition.name in self._known_starts
+            known = partition.name in self._checkpointed_starts
             await begin_one(partition, self.epoch, tier, over=over, start_known=known)
         except (DiskFull, OSError) as error:
-            home = self.homes.of(partition.log)
-            if home.directory is None or len(self.directories) == 1:
+            data_dir = self.homes.of(partition.log)
+            if data_dir.directory is None or len(self.directories) == 1:
                 raise
-            home.directory.health.fail(str(error))
-            self.take_offline(home)
-
-    # Changing.
+            data_dir.directory.health.fail(str(error))
+            self.take_offline(data_dir)
 
     def add(self, row: TopicRow) -> Topic:
-        """Open an empty topic that the registry has; its partitions come with `making` and `made`."""
+        """Add a registered topic without partitions. They follow through `plan_creation` and `add_logs`."""
         return self._register(Topic(row, self.defaults.resolve(row.name, row.config, adopted=row.adopted)))
 
     def configure(self, topic: Topic, config: Mapping[str, str], tier: RemoteTier | None) -> None:
-        """Make *config*, which the registry has, all that is set for the topic. Raises TopicConfigError, and nothing
-        changes."""
+        """Replace the topic's config overrides in memory. Raise TopicConfigError, without changing anything."""
         settings = self.defaults.resolve(topic.name, config, adopted=topic.row.adopted)
         topic.row, topic.settings = replace(topic.row, config=config), settings
         for partition in topic.partitions.values():
@@ -315,90 +310,90 @@ class Partitions:
         self.generation += 1
 
     def making(self, topic: Topic, numbers: Sequence[int]) -> list[Making]:
-        """What is to be done for new partitions, in threads; `made` is told what has become of it."""
+        """Return the jobs that create new partitions in threads. Pass their results to `add_logs`."""
         return [
-            Making(TopicPartition(topic.name, number), topic.id, topic.settings, self.epoch, homes)
-            for number, homes in zip(numbers, self.homes.emptiest_first(len(numbers)), strict=True)
+            Making(TopicPartition(topic.name, number), topic.id, topic.settings, self.epoch, data_dirs)
+            for number, data_dirs in zip(numbers, self.homes.emptiest_first(len(numbers)), strict=True)
         ]
 
     def made(self, topic: Topic, logs: Iterable[Log], tier: RemoteTier | None) -> None:
-        """Serve partitions that have been made and whose places the registry knows."""
-        for logged in logs:
-            home = self.homes.of(logged)
-            assert home.directory is not None
-            home.directory.adopt(logged)
-            partition = self.take(topic, logged.name.partition, logged)
-            if home.reason is not None:  # it went offline meanwhile
-                self._withdraw(partition, home)
+        """Start serving newly created logs whose placements are in the registry."""
+        for local_log in logs:
+            data_dir = self.homes.of(local_log)
+            assert data_dir.directory is not None
+            data_dir.directory.adopt(local_log)
+            partition = self.take(topic, local_log.name.partition, local_log)
+            if data_dir.reason is not None:  # The directory went offline meanwhile.
+                self._take_partition_offline(partition, data_dir)
             partition.tell(tier)
         self.generation += 1
 
     def withdraw(self, topic: Topic) -> Removal:
-        """Take a topic away from clients; its directories are still to be renamed."""
+        """Stop serving a topic, and return the job that removes its directories."""
         if self._topics.get(topic.name) is topic:
             del self._topics[topic.name]
             self.names.pop(topic.id.raw, None)
         self.generation += 1
-        gone = []
+        removed = []
         for number, partition in topic.partitions.items():
             partition.deleted = True
             self._by_name.pop((topic.name, number), None)
             self._by_id.pop(partition.id, None)
             partition.wake()
             if partition.archived:
-                continue  # nothing of it lies anywhere
+                continue  # It has no directory.
             directory = self.homes.of(partition.log).directory
             assert directory is not None
-            gone.append((directory, partition))
+            removed.append((directory, partition))
         for number in topic.offline:
             self.outages.forget(PartitionId(topic.id, number))
-        return removal(gone)
+        return removal(removed)
 
     def note(self, partition: Partition, error: BaseException) -> None:
-        """Work on *partition*'s files met *error*: when that is the disk's, its directory goes offline."""
+        """Take the partition's data directory offline if *error* indicates a disk failure."""
         directory = self.homes.of(partition.log).directory
         if directory is not None:
             directory.health.note(error)
 
     def met(self, partition: Partition, error: TierdError | OSError, event: str, *, at: int | None = None) -> ErrorCode:
-        """Work on *partition*'s files met *error*, reading offset *at*: log it as *event*, `note`; what to answer."""
+        """Log *error* as *event*, check for disk failure, and return the error code. *at* is the offset being read."""
         log.error(event, extra={"partition": str(partition), "why": str(error)})
         if at is not None and isinstance(error, CorruptFile):
             partition.unreadable = (at, str(error))
         self.note(partition, error)
         return code_of(error)
 
-    def take_offline(self, home: Home) -> None:
-        """Serve nothing of *home* any more: its partitions have no leader, until the next start."""
-        if home.directory is None or home.reason is not None:
+    def take_offline(self, data_dir: Home) -> None:
+        """Take all partitions of a data directory offline. They have no leader until the next startup."""
+        if data_dir.directory is None or data_dir.reason is not None:
             return
-        home.reason = home.directory.health.reason or "it failed"
+        data_dir.reason = data_dir.directory.health.reason or "disk failure"
         self.generation += 1
         for partition in (*self, *self.read_only):
-            if self.homes.of(partition.log) is home:
-                self._withdraw(partition, home)
-        log.error("partitions are offline", extra={"directory": str(home.path), "why": home.reason})
+            if self.homes.of(partition.log) is data_dir:
+                self._take_partition_offline(partition, data_dir)
+        log.error("partitions are offline", extra={"directory": str(data_dir.path), "why": data_dir.reason})
 
-    def _withdraw(self, partition: Partition, home: Home) -> None:
+    def _take_partition_offline(self, partition: Partition, data_dir: Home) -> None:
         name = partition.name
         topic = self._topics[name.topic]
         del topic.partitions[name.partition]
         del self._by_name[name.topic, name.partition]
         self._by_id.pop(partition.id, None)
-        topic.offline[name.partition] = self.outages.add(partition.id, home, partition.log)
+        topic.offline[name.partition] = self.outages.add(partition.id, data_dir, partition.log)
         partition.offline = True
         partition.wake()
 
-    def take(self, topic: Topic, number: int, logged: Log) -> Partition:
-        partition = Partition(logged, PartitionId(topic.id, number), internal=topic.internal)
+    def take(self, topic: Topic, number: int, local_log: Log) -> Partition:
+        partition = Partition(local_log, PartitionId(topic.id, number), internal=topic.internal)
         topic.partitions[number] = partition
         self._by_name[topic.name, number] = partition
         if not topic.read_only:
             self._by_id[partition.id] = partition
         return partition
 
-    def _make_log(self, topic: Topic, number: int) -> Log:
-        (homes,) = self.homes.emptiest_first()
-        directory, made = make_log(homes, TopicPartition(topic.name, number), topic.id, topic.settings)
-        directory.adopt(made)
-        return made
+    def _create_missing_log(self, topic: Topic, number: int) -> Log:
+        (data_dirs,) = self.homes.emptiest_first()
+        directory, created = make_log(data_dirs, TopicPartition(topic.name, number), topic.id, topic.settings)
+        directory.adopt(created)
+        return created

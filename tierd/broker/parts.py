@@ -1,4 +1,4 @@
-"""What a broker is made of, each part put together from those above it."""
+"""Constructs the broker's components and wires them together, in dependency order."""
 
 from concurrent.futures import ThreadPoolExecutor
 from typing import Protocol
@@ -47,11 +47,11 @@ from tierd.config.model import Settings
 
 
 class FilesTier(GroupsTier, AccessTier, Protocol):
-    """What of the broker the bucket keeps for a host that goes on without its disks."""
+    """Stores backups of group offsets, ACLs and quotas in the bucket, for recovery after the disks are lost."""
 
 
 class Parts:
-    """Nothing runs yet: `Broker` starts and ends them."""
+    """Only constructs the components. `Broker` starts and stops them."""
 
     def __init__(
         self,
@@ -175,16 +175,18 @@ class Parts:
         )
 
     def _transactions(self) -> Transactions:
-        wanted = self.settings.transactions
+        txn_settings = self.settings.transactions
         return Transactions(
-            self._internal(STATE_TOPIC, wanted.topic_partitions),
+            self._internal(STATE_TOPIC, txn_settings.topic_partitions),
             self.markers,
             self._clock,
             self.producer_ids.next_id,
             epoch=lambda: self.partitions.epoch,
             on_disk=self._on_disk,
             limits=TransactionLimits(
-                max_timeout_ms=wanted.max_timeout_ms, unused_ms=wanted.unused_ms, memory_bytes=wanted.memory_bytes
+                max_timeout_ms=txn_settings.max_timeout_ms,
+                unused_ms=txn_settings.unused_ms,
+                memory_bytes=txn_settings.memory_bytes,
             ),
             legacy_values=self._legacy_values,
             broken=self.housekeeping.fail,
@@ -203,9 +205,9 @@ class Parts:
             authorizer=self.authorizer,
         )
 
-    def _on_disk(self, place: TopicPartition) -> bool:
-        """Whether what is acknowledged for the partition is on the disk."""
-        found = self.partitions.get(place.topic, place.partition)
+    def _on_disk(self, name: TopicPartition) -> bool:
+        """Return whether the partition's acknowledged writes are durable."""
+        found = self.partitions.get(name.topic, name.partition)
         return found is not None and found.log.commits
 
     def _largest_producer_id(self) -> int | None:
@@ -214,13 +216,13 @@ class Parts:
 
 
 def _audit(settings: Settings, clock: Clock) -> Audit | None:
-    """None: nobody wants it. Raises StartRefused."""
+    """Return None if auditing is disabled. Raise StartRefused if the audit file cannot be opened."""
     sinks: list[AuditFile | AuditLog] = [AuditLog()] if settings.access.audit_log else []
     if settings.access.audit_file is not None:
         try:
             sinks.append(AuditFile(settings.access.audit_file))
         except OSError as error:
-            raise StartRefused(f"tierd.audit.file: {error}") from error
+            raise StartRefused(f"cannot open tierd.audit.file: {error}") from error
     return Audit(sinks, clock) if sinks else None
 
 

@@ -1,4 +1,4 @@
-"""What the broker needs of its child processes; `daemon` joins them. `tiering.link.TierLink` is a RemoteTier."""
+"""The broker's interfaces to its child processes: the tierer and the workers. `tierd.daemon` supplies them."""
 
 from collections.abc import Callable
 from typing import Protocol
@@ -11,81 +11,80 @@ from tierd.storage.view import LogSlice, PartitionView, Seed, TimestampOffset
 
 
 class Worker(Protocol):
-    """A process for heavy local work. `worker.link.WorkerLink` has this shape. Loop thread only."""
+    """The worker process that compacts logs. Event loop thread only."""
 
     async def clean(self, job: CleanJob, take: Callable[[CleanedGroup], bool]) -> CleanReport:
-        """*take* is called for each cleaned segment, in offset order; once it says False, for no more.
+        """Run *job*, calling *take* for each cleaned segment in offset order until it returns False.
 
-        Raises CorruptFile, DiskFull, WorkerGone, and other TierdErrors.
+        Raise CorruptFile, DiskFull, WorkerGone or another TierdError.
         """
 
     async def close(self) -> None: ...
 
 
 class Looker(Protocol):
-    """Looks at the records of large batches, beside the loop. `worker.link.WorkerLink` has this shape, too."""
+    """Validates the records of large batches off the event loop, normally in a worker process."""
 
     async def look(self, batch: memoryview, look: Look) -> Verdict:
-        """Raises WorkerGone, and other TierdErrors."""
+        """Raise WorkerGone or another TierdError."""
 
     async def close(self) -> None: ...
 
 
 class RemoteTier(Protocol):
-    """The bucket as the broker sees it. Loop thread only. Every call may raise RemoteUnavailable or CorruptFile."""
+    """The tierer as the broker sees it. Event loop thread only. Any call may raise RemoteUnavailable or CorruptFile."""
 
     @property
     def claim(self) -> Claim: ...
 
     def remote_partition(self, part: PartitionId) -> RemotePartition | None:
-        """Last known remote state (pushed by the tierer on every change); None when nothing is known."""
+        """Return the remote state that the tierer last pushed, or None if it is unknown."""
 
     async def read(self, part: PartitionId, offset: int, *, max_bytes: int, stop: int, committed: bool) -> LogSlice:
-        """Whole remote batches from the first whose last offset is at or above *offset*, all below *stop*.
+        """Read whole remote batches below *stop*, starting with the first whose last offset is at least *offset*.
 
-        The first batch always comes whole; more follow while the sum stays <= *max_bytes*, across segments.
-        Empty when nothing at or above *offset* and below *stop* is in the bucket (compacted away): the caller goes on
-        at *stop*.
-        Cancelling the call (a fetch's max wait passed) leaves the download running into the cache.
+        The first batch is always returned; more follow, across segments, up to *max_bytes* in total. The result is
+        empty if compaction has removed the whole range, and the caller then continues at *stop*. If the call is
+        cancelled, the download continues into the cache.
         """
 
     async def by_time(self, part: PartitionId, timestamp_ms: int, *, start: int, stop: int) -> TimestampOffset | None:
-        """First remote record in [start, stop) with timestamp >= *timestamp_ms*."""
+        """Return the first remote record in [start, stop) with a timestamp of at least *timestamp_ms*."""
 
     async def largest_timestamp(self, part: PartitionId, *, start: int, stop: int) -> TimestampOffset | None:
-        """Earliest remote record in [start, stop) with the largest timestamp there."""
+        """Return the first remote record that has the largest timestamp in [start, stop)."""
 
     async def seed(self, part: PartitionId) -> Seed:
-        """Snapshot and leader epochs that belong to `copied_to`."""
+        """Return the producer snapshot and the leader epochs at the remote end offset."""
 
     async def publish_head(self, part: PartitionId) -> None:
-        """Return when the bucket's head says what the last `partition_changed` said (log start)."""
+        """Wait until the head in the bucket has the log start offset of the last `partition_changed`."""
 
     async def whole(self, part: PartitionId, start: int, stop: int) -> bool:
-        """Whether a LIST, made now, shows whole copies of all offsets in [start, stop)."""
+        """Return whether a fresh LIST shows intact copies of all offsets in [start, stop)."""
 
     async def check_topic_name(self, topic: str) -> str | None:
         """Explain why the object store cannot hold a topic with this name, or return None if it can."""
 
     async def hold_copies(self, part: PartitionId) -> RemotePartition | None:
-        """Return when nothing of *part* is being copied; what the bucket has of it then.
+        """Wait until no upload of *part* is in progress, then return its remote state.
 
-        `partition_changed` must have said `cleaning` before: until it says otherwise no copy begins.
+        First report `cleaning` through `partition_changed`. No upload starts until that is cleared.
         """
 
     def partition_changed(self, view: PartitionView) -> None:
-        """Tell the tierer the whole state of a partition: after open, roll, flush of closed segments, evict, settings.
+        """Send a partition's full state: after it opens, rolls, flushes closed segments, evicts or changes settings.
 
-        Called on change, not per append: log_end and last_stable may be those of the last change or of a tick each
-        second.
+        It is not called per append, so the tierer's log end and last stable offsets may lag until the next change or
+        the next one-second tick.
         """
 
     def topic_changed(
         self, topic: str, topic_id: Uuid, partitions: int, config: dict[str, str], created_ms: int
     ) -> None:
-        """A topic was created or its settings changed; the tierer writes its topic file."""
+        """Report a new topic or changed settings. The tierer writes the topic file."""
 
     def topic_deleted(self, topic: str, topic_id: Uuid, partitions: int, deleted_ms: int) -> None:
-        """Durable in the registry already; the tierer writes the tombstone, calls tombstone_written, later deletes."""
+        """Report a durable deletion. The tierer writes the tombstone, calls `tombstone_written`, and deletes later."""
 
     async def status(self) -> dict[PartitionId, RemoteStatus]: ...

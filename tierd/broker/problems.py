@@ -1,4 +1,4 @@
-"""The one list of what is wrong with what is served: status, /health and the metrics all show what it has."""
+"""The list of current partition problems, shared by `tierd status`, /health and the metrics."""
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
@@ -17,7 +17,7 @@ _NO_ID = (
 
 
 class Kind(StrEnum):
-    """What has to be done differs from one to the other (docs/operating.md, "Watching it")."""
+    """Each kind needs a different remedy. The values appear in JSON and in metric labels."""
 
     OFFLINE = "offline"
     FAILED = "failed"
@@ -31,21 +31,21 @@ class Kind(StrEnum):
     UNCLEANABLE = "uncleanable"
     UNIDENTIFIED = "unidentified"
     UNARCHIVED = "unarchived"
-    """This kind and the next come from archiving failures (`daemon.failures`)."""
+    """This kind and the next come from archiving failures, which the daemon adds."""
     FAILING = "failing"
 
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """One thing that is wrong in one place."""
+    """One problem of one partition."""
 
     kind: Kind
     where: str
-    """The partition, or the directory of one whose topic's id nobody knows."""
+    """The partition, or its directory if it has no topic id."""
     detail: str
 
     def row(self) -> dict[str, str]:
-        """As in the JSON of `tierd status`."""
+        """Return the entry for `tierd status --json`."""
         return {"kind": str(self.kind), "where": self.where, "detail": self.detail}
 
     def __str__(self) -> str:
@@ -53,42 +53,45 @@ class Problem:
 
 
 def problems(partitions: Partitions) -> list[Problem]:
-    """All that is wrong now. Loop thread only; quick, and changes nothing."""
+    """Return all current problems. Fast and free of side effects. Event loop thread only."""
     now_ms = partitions.clock.monotonic_ms()
     served = (*partitions, *partitions.read_only)
-    found = chain(chain.from_iterable(_of_partition(one, now_ms) for one in served), _elsewhere(partitions))
+    found = chain(
+        chain.from_iterable(_partition_problems(partition, now_ms) for partition in served),
+        _availability_problems(partitions),
+    )
     return sorted(found, key=lambda problem: (problem.where, problem.kind))
 
 
-def _of_partition(partition: Partition, now_ms: int) -> Iterator[Problem]:
-    logged, name = partition.log, str(partition)
-    if logged.failed is not None:
-        yield Problem(Kind.FAILED, name, f"takes no appends: {logged.failed}; restart to recover from the disk")
-    if partition.unreadable is not None and partition.unreadable[0] >= logged.log_start:
+def _partition_problems(partition: Partition, now_ms: int) -> Iterator[Problem]:
+    local_log, name = partition.log, str(partition)
+    if local_log.failed is not None:
+        yield Problem(Kind.FAILED, name, f"rejects writes: {local_log.failed}; restart tierd to recover the log")
+    if partition.unreadable is not None and partition.unreadable[0] >= local_log.log_start:
         yield Problem(Kind.UNREADABLE, name, f"offset {partition.unreadable[0]}: {partition.unreadable[1]}")
-    yield from (Problem(Kind.UNREADABLE, name, unread) for unread in partition.unread)
+    yield from (Problem(Kind.UNREADABLE, name, load_error) for load_error in partition.unread)
     yield from gap_problems(partition)
     for start, stop in partition.remote.lost if partition.remote is not None else ():
-        yield Problem(Kind.LOST_IN_BUCKET, name, _lost_in_bucket(start, stop, partition))
-    if partition.remote is not None and (why := partition.remote.rotten_head) is not None:
-        yield Problem(Kind.ROTTEN_HEAD, name, f"its head in the bucket cannot be read: {why}; it is written again")
+        yield Problem(Kind.LOST_IN_BUCKET, name, _describe_remote_loss(start, stop, partition))
+    if partition.remote is not None and (reason := partition.remote.rotten_head) is not None:
+        yield Problem(Kind.ROTTEN_HEAD, name, f"its head in the bucket cannot be read: {reason}; it will be rewritten")
     if partition.reads_refused(now_ms):
-        yield Problem(Kind.REFUSED, name, "reads from the bucket have not been answered for 30 s: they are refused")
-    if (why := logged.compaction.problem) is not None:
-        yield Problem(Kind.UNCLEANABLE, name, f"could not be cleaned: {why}")
+        yield Problem(Kind.REFUSED, name, "remote reads have gone unanswered for 30 s, so fetches return an error")
+    if (reason := local_log.compaction.problem) is not None:
+        yield Problem(Kind.UNCLEANABLE, name, f"compaction failed: {reason}")
 
 
 def gap_problems(partition: Partition) -> Iterator[Problem]:
-    """Of offsets that the disk has lost."""
+    """Yield the problems for offsets that are missing from the local log."""
     found = partition.log.found_gaps
     for start, stop in lost_for_good(partition.log.gaps, found):
         yield Problem(Kind.LOST, str(partition), lost_offsets(start, stop))
     for start, stop in found:
-        yield Problem(Kind.UNDECIDED, str(partition), _undecided(start, stop, partition))
+        yield Problem(Kind.UNDECIDED, str(partition), _describe_unresolved(start, stop, partition))
 
 
 def lost_for_good(gaps: Iterable[Gap], found: Iterable[Gap]) -> Iterator[Gap]:
-    """What is left of *gaps* without those of which nobody has said yet whether the bucket has them."""
+    """Yield *gaps* without the unresolved gaps *found*, which the bucket may still have."""
     for start, stop in gaps:
         for begin, end in sorted(found):
             if start <= begin < stop:
@@ -99,42 +102,46 @@ def lost_for_good(gaps: Iterable[Gap], found: Iterable[Gap]) -> Iterator[Gap]:
             yield start, stop
 
 
-def _undecided(start: int, stop: int, partition: Partition) -> str:
-    """Readers of these offsets wait: what keeps them is to be seen, for it may last."""
+def _describe_unresolved(start: int, stop: int, partition: Partition) -> str:
+    """Describe an unresolved gap and what blocks it, because its readers may wait for a long time."""
     begin, remote = partition.log.local_start, partition.remote
-    why = f"the disk has lost offsets {start} to {stop - 1}, and reads there wait until the bucket has been looked at"
-    below = [] if remote is None else [one for one in remote.lost if one[0] < stop and begin < one[1]]
+    reason = (
+        f"offsets {start} to {stop - 1} are missing from the disk, and reads there wait until the bucket is checked"
+    )
+    below = [] if remote is None else [lost for lost in remote.lost if lost[0] < stop and begin < lost[1]]
     if not below:
-        return why
-    why += f": of what is given up for it, the bucket has lost offsets {below[0][0]} to {below[0][1] - 1}"
+        return reason
+    reason += (
+        f": the bucket must cover the local log up to the gap, but has lost offsets {below[0][0]} to {below[0][1] - 1}"
+    )
     if partition.log.settings.remote_log_copy_disable:
-        return f"{why}, which are not copied again as long as remote.log.copy.disable=true"
-    return f"{why}; they are copied again from the disk, where it has them whole"
+        return f"{reason}, which are not copied again as long as remote.log.copy.disable=true"
+    return f"{reason}; they will be copied again if they are intact on the disk"
 
 
 def lost_offsets(start: int, stop: int) -> str:
     return f"offsets {start} to {stop - 1} are lost"
 
 
-def _lost_in_bucket(start: int, stop: int, partition: Partition) -> str:
+def _describe_remote_loss(start: int, stop: int, partition: Partition) -> str:
     if partition.log.may_lag and partition.log.remote_end(start, committed=False) == start:
-        return f"offsets {start} to {stop - 1} are not in the bucket: readers wait there, until `tierd gaps accept`"
+        return f"offsets {start} to {stop - 1} are not in the bucket: consumers wait there until `tierd gaps accept`"
     if partition.archived:
-        return f"{lost_offsets(start, stop)} in the bucket: readers go on behind them"
+        return f"{lost_offsets(start, stop)} in the bucket: consumers skip them"
     on_disk = start >= partition.log.local_start
-    here = "they are copied again from the disk" if on_disk else "the disk does not have them either"
-    return f"offsets {start} to {stop - 1} were copied and are not whole in the bucket any more: {here}"
+    outcome = "they will be copied again from the disk" if on_disk else "the disk does not have them either"
+    return f"offsets {start} to {stop - 1} were copied but are now missing or damaged in the bucket: {outcome}"
 
 
-def _elsewhere(partitions: Partitions) -> Iterator[Problem]:
+def _availability_problems(partitions: Partitions) -> Iterator[Problem]:
     for topic in partitions.topics():
-        for number, away in topic.offline.items():
-            yield Problem(Kind.OFFLINE, f"{topic.name}-{number}", f"is offline: {away.reason}")
+        for number, outage in topic.offline.items():
+            yield Problem(Kind.OFFLINE, f"{topic.name}-{number}", f"is offline: {outage.reason}")
     for part in partitions.waiting:
         if (partition := partitions.by_id(part)) is not None:
-            yield Problem(Kind.WAITING, str(partition), "takes no appends until the bucket has answered")
+            yield Problem(Kind.WAITING, str(partition), "rejects writes until the bucket is reachable")
     for directory in partitions.directories:
         for name, path in directory.unidentified.items():
             served = partitions.get(name.topic, name.partition)
             opened = served is not None and served.log.directory == path
-            yield Problem(Kind.UNIDENTIFIED, str(path), f"{'only read' if opened else 'not opened'}: {_NO_ID}")
+            yield Problem(Kind.UNIDENTIFIED, str(path), f"{'read-only' if opened else 'not opened'}: {_NO_ID}")

@@ -1,7 +1,7 @@
-"""Produce: one append per partition, on the loop, answered at once (from the page cache, as one Kafka node).
+"""The Produce handler: appends one batch per partition on the event loop.
 
-Where the topic asks for it the answer waits for the disk (`commits`), and where very many records must be looked at,
-until somebody has done so beside the loop (`looking`); then, and only then, there is one to await.
+It normally responds as soon as the batches are in the page cache, like a single Kafka broker. The response waits only
+for a transaction check, a group commit that the topic's settings require, or the validation of a large batch.
 """
 
 import logging
@@ -42,16 +42,16 @@ _ZSTD = 4
 _ZSTD_FROM = 7
 _ACKS = (-1, 0, 1)
 
-_REFUSED = {
+_ERROR_MESSAGES = {
     ErrorCode.INVALID_TXN_STATE: "Partition was not added to the transaction",
     ErrorCode.TRANSACTION_ABORTABLE: "Partition was not added to the transaction",
-    ErrorCode.NOT_ENOUGH_REPLICAS: "the transaction's coordinator cannot be asked now",
+    ErrorCode.NOT_ENOUGH_REPLICAS: "the transaction coordinator is not available",
     ErrorCode.INVALID_PRODUCER_ID_MAPPING: "Transactional records contained more than one producer ID",
 }
 
 
 class Produce:
-    """The handler of the Produce API."""
+    """Event loop thread only."""
 
     def __init__(
         self,
@@ -60,7 +60,7 @@ class Produce:
         clock: Clock,
         counters: Counters,
         commits: Commits,
-        behind: Behind[Late],
+        deferred_appends: Behind[Late],
         *,
         verifier: Verifier,
         appended: Callable[[Partition], None],
@@ -73,8 +73,8 @@ class Produce:
         self._tier = tier
         self._appended = appended
         self._commits = commits
-        self._gate = ProduceGate(partitions, verifier)
-        self._behind = behind
+        self._txn_check = ProduceGate(partitions, verifier)
+        self._deferred_appends = deferred_appends
 
     def __call__(
         self,
@@ -84,66 +84,66 @@ class Produce:
         shapes: ProduceShapes,
         hold_frame: Callable[[], None],
     ) -> Answer:
-        """Append and answer; None for acks=0, where a failure closes the connection instead (CloseQuietly).
+        """Append the batches and respond. With acks=0, return None, or raise CloseQuietly on failure.
 
-        *hold_frame* is called when the frame is still needed after this returns: until the answer is there.
+        Call *hold_frame* if the frame must stay valid until the response is ready.
         """
         request = decode_produce(frame, position, header.version, self._partitions.names)
         shapes.learn(frame, header, request)
         denied = {} if self._authorizer is None else denials(self._authorizer.asking(header), request)
         if request.transactional_id is None:
-            return self._answer(header, request, denied)
-        question, refusals = self._gate.question(without(request, denied), header.version)
+            return self._append_all(header, request, denied)
+        query, errors = self._txn_check.question(without(request, denied), header.version)
         if denied:
-            refusals = {**refusals, **denied}
-        if question is None:
-            return self._answer(header, request, refusals)
+            errors = {**errors, **denied}
+        if query is None:
+            return self._append_all(header, request, errors)
         hold_frame()
-        return self._ask_first(header, request, question, refusals)
+        return self._verify_and_append(header, request, query, errors)
 
-    async def _ask_first(
-        self, header: RequestHeader, request: ProduceRequest, question: Question, refusals: Refusals
+    async def _verify_and_append(
+        self, header: RequestHeader, request: ProduceRequest, query: Question, errors: Refusals
     ) -> bytes | None:
-        found = await self._gate.ask(question, header.version)
-        answer = self._answer(header, request, {**refusals, **found})
+        found = await self._txn_check.ask(query, header.version)
+        answer = self._append_all(header, request, {**errors, **found})
         return answer if answer is None or isinstance(answer, bytes) else await answer
 
-    def _answer(
-        self, header: RequestHeader, request: ProduceRequest, refusals: Refusals
+    def _append_all(
+        self, header: RequestHeader, request: ProduceRequest, errors: Refusals
     ) -> bytes | Coroutine[Any, Any, bytes | None] | None:
-        work = Work(header.version, request.acks, request.transactional_id, self._clock.now_ms())
-        stop = self._refuse_all(work)
-        if stop is None and repeats(request):
-            stop = ErrorCode.INVALID_REQUEST  # No batch may be dropped whose partition is then acknowledged.
+        context = Work(header.version, request.acks, request.transactional_id, self._clock.now_ms())
+        request_error = self._request_error(context)
+        if request_error is None and repeats(request):
+            request_error = ErrorCode.INVALID_REQUEST  # Otherwise a dropped duplicate could appear acknowledged.
         topics: list[tuple[str, list[PartitionProduced]]] = []
-        for name, wanted in request.topics:
+        for name, batches in request.topics:
             rows = []
-            gone = request.ids is not None and self._partitions.names.get(request.ids[name]) != name
-            for index, records in wanted:
-                if stop is not None:
-                    row = PartitionProduced(index, stop)
-                elif gone:  # while the coordinator was asked; the name may be another topic's now
+            deleted = request.ids is not None and self._partitions.names.get(request.ids[name]) != name
+            for index, records in batches:
+                if request_error is not None:
+                    row = PartitionProduced(index, request_error)
+                elif deleted:  # Deleted during the transaction check; the name may now belong to another topic.
                     row = PartitionProduced(index, ErrorCode.UNKNOWN_TOPIC_ID)
-                elif refusals and (refusal := refusals.get(TopicPartition(name, index))) is not None:
-                    row = PartitionProduced(index, refusal, message=_REFUSED.get(refusal))
+                elif errors and (error_code := errors.get(TopicPartition(name, index))) is not None:
+                    row = PartitionProduced(index, error_code, message=_ERROR_MESSAGES.get(error_code))
                 else:
-                    row = self._append(work, name, index, records)
+                    row = self._append(context, name, index, records)
                 rows.append(row)
             topics.append((name, rows))
-        answers = topics if request.ids is None else keyed(request, topics)
-        return self._now_or_later(work, header.correlation_id, answers)
+        responses = topics if request.ids is None else keyed(request, topics)
+        return self._respond(context, header.correlation_id, responses)
 
-    def _now_or_later(
-        self, work: Work, correlation_id: int, answers: Answers
+    def _respond(
+        self, context: Work, correlation_id: int, responses: Answers
     ) -> bytes | Coroutine[Any, Any, bytes | None] | None:
-        if work.waits or work.late:
-            return work.answered(correlation_id, answers)
-        return work.answer(correlation_id, answers)
+        if context.waits or context.late:
+            return context.answered(correlation_id, responses)
+        return context.answer(correlation_id, responses)
 
     def again(
         self, frame: memoryview, shapes: ProduceShapes, session: Session
     ) -> bytes | Coroutine[Any, Any, bytes | None] | None:
-        """The same for a request of a shape that this connection has used; None when the usual way must decide."""
+        """Handle a request with a layout that this connection has used before; None if it needs the normal path."""
         found = shapes.match(frame)
         if found is None or self._claim_lost:
             return None
@@ -153,93 +153,93 @@ class Produce:
             return None
         if self._authorizer is not None and not may_write(self._authorizer.rights(session), shape):
             return None
-        if name is not None and not self._gate.goes_on(topic, shape.partition, records):
+        if name is not None and not self._txn_check.goes_on(topic, shape.partition, records):
             return None
-        work = Work(frame[3], shape.acks, name, self._clock.now_ms())
-        row = self._append(work, topic, shape.partition, records)
-        if row.error or row.base_offset is None or row.log_start is None or work.waits:
+        context = Work(frame[3], shape.acks, name, self._clock.now_ms())
+        row = self._append(context, topic, shape.partition, records)
+        if row.error or row.base_offset is None or row.log_start is None or context.waits:
             header, _ = parse_request_header(frame)
-            return self._now_or_later(work, header.correlation_id, [(shape.topic_id or topic, [row])])
+            return self._respond(context, header.correlation_id, [(shape.topic_id or topic, [row])])
         return shape.answer(frame, row.base_offset, row.log_append_time_ms, row.log_start)
 
     @property
     def _claim_lost(self) -> bool:
         return self._tier is not None and self._tier.claim.state is ClaimState.LOST
 
-    def _refuse_all(self, work: Work) -> ErrorCode | None:
-        if work.version < PRODUCE_SERVED_FROM:
+    def _request_error(self, context: Work) -> ErrorCode | None:
+        if context.version < PRODUCE_SERVED_FROM:
             return ErrorCode.UNSUPPORTED_VERSION
-        if work.acks not in _ACKS:
+        if context.acks not in _ACKS:
             return ErrorCode.INVALID_REQUIRED_ACKS
         return ErrorCode.KAFKA_STORAGE_ERROR if self._claim_lost else None
 
-    def _append(self, work: Work, topic: str, index: int, records: memoryview | None) -> PartitionProduced:
+    def _append(self, context: Work, topic: str, index: int, records: memoryview | None) -> PartitionProduced:
         partition = self._partitions.get(topic, index)
         if partition is None:
             return PartitionProduced(index, self._partitions.missing(topic, index))
-        if partition.archived:  # a client gives up on this at once, and sends what it has for other topics
+        if partition.archived:  # Clients do not retry this error, so their writes to other topics continue.
             return PartitionProduced(index, ErrorCode.TOPIC_AUTHORIZATION_FAILED, message=partition.log.read_only)
         if partition.internal:
-            return PartitionProduced(index, ErrorCode.INVALID_TOPIC_EXCEPTION, message="only the broker writes there")
+            return PartitionProduced(index, ErrorCode.INVALID_TOPIC_EXCEPTION, message="internal topics are read-only")
         if records is None:
             return PartitionProduced(index, ErrorCode.INVALID_RECORD, message="records are null")
-        if work.version < _ZSTD_FROM and _codec(records) == _ZSTD:
+        if context.version < _ZSTD_FROM and _codec(records) == _ZSTD:
             return PartitionProduced(index, ErrorCode.UNSUPPORTED_COMPRESSION_TYPE)
-        if partition in self._behind.last:
-            return self._put_behind(work, partition, records, None)
+        if partition in self._deferred_appends.last:
+            return self._defer(context, partition, records, None)
         try:
-            return self._write(work, partition, records, look_briefly)
+            return self._write(context, partition, records, look_briefly)
         except LongLook as error:
-            return self._put_behind(work, partition, records, error.look)
+            return self._defer(context, partition, records, error.look)
 
-    def _put_behind(
-        self, work: Work, partition: Partition, records: memoryview, look: Look | None
-    ) -> PartitionProduced:
-        """Have the batch appended in its turn; the row holds its place."""
+    def _defer(self, context: Work, partition: Partition, records: memoryview, rules: Look | None) -> PartitionProduced:
+        """Queue the batch for a deferred append, and return a placeholder for its response entry."""
         topic, index = partition.name.topic, partition.name.partition
 
         async def append(batch: memoryview, looking: Looking) -> Late:
-            if work.transactional_id is not None:
-                # Its transaction may have ended since: ask again. Nothing is awaited from there to the append.
-                refusal = await self._gate.refusal(work.transactional_id, topic, index, batch, work.version)
-                if refusal is not None:
-                    return PartitionProduced(index, refusal, message=_REFUSED.get(refusal)), []
+            if context.transactional_id is not None:
+                # The transaction may have ended meanwhile. Nothing is awaited between this check and the append.
+                error_code = await self._txn_check.refusal(
+                    context.transactional_id, topic, index, batch, context.version
+                )
+                if error_code is not None:
+                    return PartitionProduced(index, error_code, message=_ERROR_MESSAGES.get(error_code)), []
             if self._partitions.get(topic, index) is not partition:
                 return PartitionProduced(index, self._partitions.missing(topic, index)), []
             if self._claim_lost:
                 return PartitionProduced(index, ErrorCode.KAFKA_STORAGE_ERROR), []
-            own = work.apart
-            row = self._write(own, partition, batch, looking)
-            return row, [committed for _, committed in own.waits]
+            forked = context.apart
+            row = self._write(forked, partition, batch, looking)
+            return row, [committed for _, committed in forked.waits]
 
         try:
-            late = self._behind.put(partition, records, look, append)
+            deferred = self._deferred_appends.put(partition, records, rules, append)
         except TooMuchWaits as error:
             return PartitionProduced(index, ErrorCode.KAFKA_STORAGE_ERROR, message=str(error))
         row = PartitionProduced(index)
-        work.puts_off(row, late)
+        context.puts_off(row, deferred)
         return row
 
-    def _write(self, work: Work, partition: Partition, records: memoryview, looking: Looking) -> PartitionProduced:
-        """Raises LongLook."""
-        logged, index, transactional = partition.log, partition.id.partition, work.transactional_id is not None
+    def _write(self, context: Work, partition: Partition, records: memoryview, looking: Looking) -> PartitionProduced:
+        """Append now. An exception that requests a slow validation propagates; other errors become error entries."""
+        local_log, index, transactional = partition.log, partition.id.partition, context.transactional_id is not None
         try:
-            done = logged.append(records, now_ms=work.now_ms, in_transaction=transactional, looking=looking)
+            done = local_log.append(records, now_ms=context.now_ms, in_transaction=transactional, looking=looking)
         except LongLook:
             raise
         except TransactionRefused as error:
-            # As Kafka says it: without a transactional id none is authorized.
-            unnamed = ErrorCode.INVALID_RECORD if transactional else ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
-            return PartitionProduced(index, unnamed, message=str(error))
+            # As in Kafka, a transactional batch without a transactional id is an authorization failure.
+            code = ErrorCode.INVALID_RECORD if transactional else ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
+            return PartitionProduced(index, code, message=str(error))
         except AppendRefused as error:
-            return refused(index, error, logged.log_start)
+            return refused(index, error, local_log.log_start)
         except (TierdError, OSError) as error:
             return PartitionProduced(index, self._partitions.met(partition, error, "append failed"), message=str(error))
         self._counters.produced_bytes += len(records)
         self._appended(partition)
-        row = PartitionProduced(index, 0, done.first_offset, done.log_append_time_ms, logged.log_start)
-        if logged.commits and logged.commit_due:
-            work.waits_for(row, self._commits.wait(partition), always=logged.settings.flush_messages is not None)
+        row = PartitionProduced(index, 0, done.first_offset, done.log_append_time_ms, local_log.log_start)
+        if local_log.commits and local_log.commit_due:
+            context.waits_for(row, self._commits.wait(partition), always=local_log.settings.flush_messages is not None)
         return row
 
 

@@ -1,4 +1,8 @@
-"""One Produce request at work: what holds for all of its batches, and what its answer still waits for."""
+"""The Produce handler: appends one batch per partition on the event loop.
+
+It normally responds as soon as the batches are in the page cache, like a single Kafka broker. The response waits only
+for a transaction check, a group commit that the topic's settings require, or the validation of a large batch.
+"""
 
 import asyncio
 from collections.abc import Sequence
@@ -12,15 +16,15 @@ from tierd.wire.produce import PartitionProduced, encode_produce_response
 
 Answers = Sequence[tuple[TopicKey, list[PartitionProduced]]]
 Committed = asyncio.Future[None]
-"""Done when the disk has what was appended."""
+"""Completes when the append is durable."""
 Late = tuple[PartitionProduced, list[Committed]]
-"""What came of a batch that was not appended at once, and what its answer still waits for."""
+"""The response entry of a deferred append, and the flushes that it still waits for."""
 
-_ALL = -1
+_ACKS_ALL = -1
 
 
 class Work:
-    """Made for each request, on the hot path."""
+    """The parameters of one Produce request and what its response waits for. Created per request, on the hot path."""
 
     __slots__ = ("acks", "late", "now_ms", "transactional_id", "version", "waits")
 
@@ -31,31 +35,31 @@ class Work:
         self.now_ms = now_ms
         """Wall clock."""
         self.waits: Sequence[tuple[PartitionProduced, Committed]] = ()
-        """Rows whose batches must be on the disk before the request is answered."""
+        """Response entries whose batches must be durable before the response is sent."""
         self.late: Sequence[tuple[PartitionProduced, asyncio.Future[Late]]] = ()
-        """Rows that only hold the place of what is to come."""
+        """Placeholder entries, with the deferred appends that will replace them."""
 
     @property
     def apart(self) -> "Work":
-        """The same for a batch that is appended later: what it waits for is not this one's."""
+        """A copy for a deferred append, which collects its own pending flushes."""
         return Work(self.version, self.acks, self.transactional_id, self.now_ms)
 
     def waits_for(self, row: PartitionProduced, committed: Committed, *, always: bool) -> None:
-        """*always*: with acks=1, too."""
-        if self.acks == _ALL or (self.acks and always):
+        """Wait for *committed* if acks=all, or if acks=1 and *always* is set."""
+        if self.acks == _ACKS_ALL or (self.acks and always):
             self.waits = [*self.waits, (row, committed)]
 
     def puts_off(self, row: PartitionProduced, late: asyncio.Future[Late]) -> None:
         self.late = [*self.late, (row, late)]
 
     async def answered(self, correlation_id: int, topics: Answers) -> bytes | None:
-        """The answer once all of it is appended and the disk has it; what a failing disk has not is refused."""
+        """Respond after all appends and flushes. A batch whose append or flush failed gets an error entry."""
         final: dict[int, PartitionProduced] = {}
         waits = [*self.waits]
-        for row, coming in self.late:
+        for row, future in self.late:
             try:
-                final[id(row)], committed_by = await coming
-                waits += [(row, committed) for committed in committed_by]
+                final[id(row)], flushes = await future
+                waits += [(row, committed) for committed in flushes]
             except (TierdError, OSError) as error:
                 final[id(row)] = PartitionProduced(row.partition, code_of(error), message=str(error))
         for row, committed in waits:
@@ -68,7 +72,7 @@ class Work:
         return self.answer(correlation_id, topics)
 
     def answer(self, correlation_id: int, topics: Answers) -> bytes | None:
-        """None for acks=0, where a failure closes the connection instead (CloseQuietly)."""
+        """Encode the response. With acks=0, return None, or raise CloseQuietly on failure."""
         if self.acks == 0:
             if any(row.error for _, rows in topics for row in rows):
                 raise CloseQuietly

@@ -1,4 +1,4 @@
-"""WriteTxnMarkers and DescribeProducers: how a tool looks at producers and ends a transaction that hangs."""
+"""Handlers for DescribeProducers and WriteTxnMarkers, which tools use to find and abort hanging transactions."""
 
 from collections.abc import Iterable
 from typing import Any
@@ -15,14 +15,14 @@ from tierd.wire.header import RequestHeader
 
 Fields = dict[str, object]
 
-_A_TURN = 10
-"""Partitions looked at before others are served: each may have very many producers, and is shown once."""
-_RAISES_EPOCHS = 2
-"""From this transaction version on the end of each transaction raises the producer's epoch."""
+_PARTITIONS_PER_YIELD = 10
+"""Low, because a partition can have very many producers."""
+_BUMPS_EPOCH_FROM = 2
+"""From this transaction version on, every commit or abort bumps the producer epoch."""
 
 
 class WriteTxnMarkers:
-    """The handler of the WriteTxnMarkers API."""
+    """Writes the markers that an admin client requests."""
 
     def __init__(self, markers: Markers) -> None:
         self._markers = markers
@@ -31,20 +31,20 @@ class WriteTxnMarkers:
         return {"markers": [await self._write(marker) for marker in request.markers]}
 
     async def _write(self, marker: Any) -> Fields:
-        places = [TopicPartition(topic.name, index) for topic in marker.topics for index in topic.partition_indexes]
+        partitions = [TopicPartition(topic.name, index) for topic in marker.topics for index in topic.partition_indexes]
         end = Marker(
             marker.producer_id,
             marker.producer_epoch,
             marker.coordinator_epoch,
             marker.transaction_result,
-            raised=getattr(marker, "transaction_version", 0) >= _RAISES_EPOCHS,
+            raised=getattr(marker, "transaction_version", 0) >= _BUMPS_EPOCH_FROM,
         )
-        done = await self._markers.write(end, places)
+        codes = await self._markers.write(end, partitions)
         topics = [
             {
                 "name": topic.name,
                 "partitions": [
-                    {"partition_index": index, "error_code": done[TopicPartition(topic.name, index)]}
+                    {"partition_index": index, "error_code": codes[TopicPartition(topic.name, index)]}
                     for index in topic.partition_indexes
                 ],
             }
@@ -54,7 +54,7 @@ class WriteTxnMarkers:
 
 
 class DescribeProducers:
-    """The handler of the DescribeProducers API."""
+    """Lists the active producers of partitions. A partition that is requested more than once is returned once."""
 
     def __init__(self, partitions: Partitions) -> None:
         self._partitions = partitions
@@ -62,17 +62,17 @@ class DescribeProducers:
     async def __call__(self, header: RequestHeader, request: Any) -> Fields:
         topics = []
         for topic in request.topics:
-            each = in_turns(dict.fromkeys(topic.partition_indexes), _A_TURN)
-            topics.append({"name": topic.name, "partitions": [self._describe(topic.name, n) async for n in each]})
+            indexes = in_turns(dict.fromkeys(topic.partition_indexes), _PARTITIONS_PER_YIELD)
+            topics.append({"name": topic.name, "partitions": [self._describe(topic.name, n) async for n in indexes]})
         return {"topics": topics}
 
     def _describe(self, topic: str, index: int) -> Fields:
-        if (why := problem(topic)) is not None:
-            return _row(index, ErrorCode.INVALID_TOPIC_EXCEPTION, why)
+        if (reason := problem(topic)) is not None:
+            return _row(index, ErrorCode.INVALID_TOPIC_EXCEPTION, reason)
         partition = self._partitions.get(topic, index)
         if partition is None:
             return _row(index, self._partitions.missing(topic, index))
-        return _row(index, ErrorCode.NONE, None, map(_shown, partition.log.producers))
+        return _row(index, ErrorCode.NONE, None, map(_producer_row, partition.log.producers))
 
 
 def _row(index: int, error: ErrorCode, message: str | None = None, producers: Iterable[Fields] = ()) -> Fields:
@@ -84,16 +84,16 @@ def _row(index: int, error: ErrorCode, message: str | None = None, producers: It
     }
 
 
-def _shown(producer: ProducerEntry) -> Fields:
+def _producer_row(producer: ProducerEntry) -> Fields:
     return {
         "producer_id": producer.producer_id,
         "producer_epoch": producer.epoch,
-        "last_sequence": _or_none(producer.last_sequence),
+        "last_sequence": _or_minus_one(producer.last_sequence),
         "last_timestamp": producer.timestamp_ms,
-        "coordinator_epoch": _or_none(producer.coordinator_epoch),
-        "current_txn_start_offset": _or_none(producer.txn_first_offset),
+        "coordinator_epoch": _or_minus_one(producer.coordinator_epoch),
+        "current_txn_start_offset": _or_minus_one(producer.txn_first_offset),
     }
 
 
-def _or_none(value: int | None) -> int:
+def _or_minus_one(value: int | None) -> int:
     return -1 if value is None else value

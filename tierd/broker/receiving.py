@@ -1,6 +1,6 @@
-"""The receive side of one connection: bytes into its frame buffer, as far as there is room for what it sends.
+"""The receive side of a connection: reads into the frame buffer, within the limits of the request memory pool.
 
-A request that gets no room is not read: it waits in the kernel, and its sender with it.
+A request that gets no memory is not read. It stays in the kernel's socket buffer, which blocks the sender.
 """
 
 import fcntl
@@ -13,47 +13,47 @@ from tierd.broker.room import Room, Who
 from tierd.wire.frame import FIRST_BYTES, FrameBuffer
 
 SMALL_BYTES = 64 * 1024
-"""A request up to this is taken without any room once the kernel has the whole of it: it stays for one turn only."""
+"""A request up to this size needs no pool memory once it has fully arrived, because it is handled without yielding."""
 _ESTABLISHED, _CLOSED = 1, 7  # tcpi_state
 
 
 class Got(Enum):
     SOME = auto()
     FULL = auto()
-    """As much as was asked for: more is waiting."""
+    """The buffer was filled, so more data is probably waiting."""
     NOTHING = auto()
     END = auto()
-    """Of the stream, or of the connection."""
+    """End of stream, or a connection error."""
     NO_ROOM = auto()
     """Stop reading until `resume`."""
     REST_WAITED_FOR = auto()
-    """Go on reading: the kernel says when there is something to do."""
+    """Keep polling: the socket becomes readable when the rest of the request has arrived (SO_RCVLOWAT)."""
     MUST_SEND = auto()
-    """Nothing comes before something was sent (TLS)."""
+    """TLS must send before it can receive more."""
 
 
 class Incoming(Generic[Who]):
-    """Loop thread only. *Who* is the connection, as the room knows it."""
+    """Event loop thread only. The type parameter identifies the connection in the memory pool."""
 
     hidden = False
-    """Whether bytes wait that no event will tell of."""
-    __slots__ = ("_capacity", "_room", "_seated", "_sock", "_waits_for_rest", "_who", "frames", "received_bytes")
+    """Whether input is buffered in user space, where it triggers no socket event."""
+    __slots__ = ("_capacity", "_owner", "_pool", "_reserved", "_sock", "_waits_for_rest", "frames", "received_bytes")
 
-    def __init__(self, sock: socket.socket, max_frame_bytes: int, room: Room[Who], who: Who) -> None:
+    def __init__(self, sock: socket.socket, max_frame_bytes: int, pool: Room[Who], owner: Who) -> None:
         self._sock = sock
-        self._room = room
-        self._who = who
+        self._pool = pool
+        self._owner = owner
         self.frames = FrameBuffer(max_frame_bytes)
         self.received_bytes = 0
         self._capacity = 0
-        self._seated = False  # there is room for all of the request that is being received
+        self._reserved = False  # Memory is reserved for the whole current request.
         self._waits_for_rest = False
 
     def receive(self) -> Got:
-        """Take what is there; then take the frames, and call `settle`."""
+        """Read the available bytes. The caller then takes the frames and calls `update_reservation`."""
         frames = self.frames
         if frames.wanted_bytes > self._capacity and not self._may_grow():
-            return self._without_room()
+            return self._wait_for_memory()
         space = frames.space()
         try:
             got = self._sock.recv_into(space)
@@ -68,45 +68,42 @@ class Incoming(Generic[Who]):
         return Got.FULL if got == len(space) else Got.SOME
 
     def settle(self) -> bool:
-        """After the frames were taken: whether room has become free.
+        """Report the buffer size to the pool after the frames were taken. Return whether memory may have been freed.
 
-        Who had room for a whole request and no longer needs it keeps only what came behind that request.
+        When a reserved request is finished, the buffer shrinks to the bytes that followed it.
         """
         frames = self.frames
-        if frames.capacity_bytes == self._capacity and not self._seated:
+        if frames.capacity_bytes == self._capacity and not self._reserved:
             return False
-        if self._seated and not frames.begun:
-            self._seated = False
+        if self._reserved and not frames.begun:
+            self._reserved = False
             frames.shrink()
         self._capacity = frames.capacity_bytes
-        if self._seated:
+        if self._reserved:
             return False
-        self._room.settle(self._who, self._capacity)
+        self._pool.settle(self._owner, self._capacity)
         return True
 
     def trim(self) -> bool:
-        """Give back the buffer when nothing is in it; whether room has become free."""
+        """Free the buffer if it is empty. Return whether memory may have been freed."""
         if self.frames.pending_bytes:
             return False
         self.frames.release_idle()
         return self.settle()
 
     def resume(self) -> None:
-        """There is room now."""
+        """Restore normal reading after memory was granted."""
         if self._waits_for_rest:
             self._waits_for_rest = False
             self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
 
     @property
     def unread_bytes(self) -> int:
-        """What has come and was not received."""
+        """Bytes in the kernel's socket buffer."""
         return int.from_bytes(fcntl.ioctl(self._sock, termios.FIONREAD, bytes(4)), "little")
 
     def peer_left(self, *, waits_for_answer: bool) -> bool:
-        """Whether the peer of a socket that is not read has reset the connection, or ended it too early.
-
-        Too early: before the request that it began was whole, or before the answer that it *waits_for*.
-        """
+        """Return whether the peer reset the connection, or closed it in mid-request or while a response is due."""
         state = self._sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0]
         if state == _ESTABLISHED:
             return False
@@ -116,7 +113,7 @@ class Incoming(Generic[Who]):
         return self.unread_bytes >= size_bytes
 
     def _is_whole(self, needed_bytes: int) -> bool:
-        """Whether a small request can be received in one turn."""
+        """Return whether the request is small and can be received without yielding."""
         return needed_bytes <= SMALL_BYTES and self.unread_bytes >= self._rest_bytes
 
     @property
@@ -124,25 +121,25 @@ class Incoming(Generic[Who]):
         return self.frames.needed_bytes - self.frames.pending_bytes
 
     def _may_grow(self) -> bool:
-        frames, room = self.frames, self._room
+        frames, pool = self.frames, self._pool
         wanted, needed = frames.wanted_bytes, frames.needed_bytes
         if wanted <= FIRST_BYTES:
             return True
         if needed == 0:
-            if not room.like(self._who, wanted):
+            if not pool.like(self._owner, wanted):
                 frames.stay()
             return True
-        if not room.grow(self._who, wanted, needed):
+        if not pool.grow(self._owner, wanted, needed):
             if not self._is_whole(needed):
                 return False
-            room.lend(self._who, needed)
-        if room.seated(self._who):
-            self._seated = True
+            pool.lend(self._owner, needed)
+        if pool.seated(self._owner):
+            self._reserved = True
             frames.take_whole()
         self.resume()
         return True
 
-    def _without_room(self) -> Got:
+    def _wait_for_memory(self) -> Got:
         if self.frames.needed_bytes <= SMALL_BYTES and not self._waits_for_rest:
             self._waits_for_rest = True
             self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, self._rest_bytes)

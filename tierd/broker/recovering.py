@@ -1,5 +1,7 @@
-"""Topics that only the bucket still has are made here again, empty: `Partitions.begin` then takes them to where the
-bucket ends. Every step may be repeated: what a killed start has made, the next one finds. Loop thread only.
+"""Disaster recovery: recreates topics and restores group offsets from the bucket after the disks were lost.
+
+Topics are created empty, and `PartitionManager.begin` then advances them to their remote end offsets. Every step is
+idempotent, so an interrupted startup can be repeated. Event loop thread only.
 """
 
 import asyncio
@@ -24,79 +26,85 @@ from tierd.storage.log import Log
 
 log = logging.getLogger(__name__)
 
-_A_TURN = 64
-"""Partitions made side by side."""
+_CREATE_BATCH = 64
+"""Partitions created concurrently."""
 
 
 async def take_topics(partitions: Partitions, rows: Iterable[TopicRow]) -> None:
-    """Make those of *rows* that are not here yet. Of several with one name the newest is taken: the others stay in the
-    bucket as they are. Raises DiskFull, OSError."""
+    """Create the topics of *rows* that do not exist locally. Raise DiskFull or OSError.
+
+    If several have the same name, the newest is restored and the others stay untouched in the bucket.
+    """
     for row in sorted(rows, key=lambda row: (row.name, -row.created_ms, row.id)):
-        there = partitions.topic(row.name)
-        if there is None:
-            there = await _take(partitions, _checked(partitions, row))
-        if there.id == row.id:
-            _note_taken(there)
+        topic = partitions.topic(row.name)
+        if topic is None:
+            topic = await _restore_topic(partitions, _with_valid_config(partitions, row))
+        if topic.id == row.id:
+            _mark_restored(topic)
         else:
-            facts = {"topic": row.name, "topic_id": str(row.id), "taken": str(there.id)}
+            fields = {"topic": row.name, "topic_id": str(row.id), "taken": str(topic.id)}
             log.warning(
-                "another topic of that name is newer: this one stays in the bucket, and is not served", extra=facts
+                "not restoring topic: a newer one has the same name; its data stays in the bucket", extra=fields
             )
 
 
-def _note_taken(topic: Topic) -> None:
-    """Also of what a start has made that was killed before it took it to where the bucket ends."""
+def _mark_restored(topic: Topic) -> None:
+    """This includes the empty partitions that an interrupted startup created."""
     for partition in topic.partitions.values():
         partition.taken = not partition.log.log_end
 
 
 async def made_here(partitions: Partitions, topic_ids: Iterable[Uuid], tier: RemoteTier) -> None:
-    """Those of the topics that were adopted since their registry is lost, but made here once, as the bucket says: what
-    is not set for them is the default again."""
+    """Unmark topics that were adopted after the registry was lost, but that tierd created according to the bucket.
+    Their unset settings then use the normal defaults again."""
     for topic in filter(None, map(partitions.topic_by_id, topic_ids)):
         if topic.row.adopted and not topic.read_only:
             await asyncio.to_thread(partitions.registry.made_here, topic.id)
             topic.row = replace(topic.row, adopted=False)
             partitions.configure(topic, topic.row.config, tier)
-            log.info("the bucket knows the topic, whose registry is lost", extra={"topic": topic.name})
+            log.info(
+                "adopted topic matches a topic in the bucket; default settings apply again", extra={"topic": topic.name}
+            )
 
 
-def _checked(partitions: Partitions, row: TopicRow) -> TopicRow:
-    """With settings that are not right none counts, and nothing of the topic goes."""
+def _with_valid_config(partitions: Partitions, row: TopicRow) -> TopicRow:
+    """Invalid settings are all ignored, and the topic is treated as adopted so that retention deletes nothing."""
     try:
         return replace(row, config=partitions.defaults.check(row.name, row.config, adopted=row.adopted))
     except TopicConfigError as error:
-        log.error("a topic's settings are not right, none counts", extra={"topic": row.name, "why": str(error)})
+        log.error("ignoring invalid topic configuration", extra={"topic": row.name, "why": str(error)})
         return replace(row, config={}, adopted=True)
 
 
-async def _take(partitions: Partitions, row: TopicRow) -> Topic:
+async def _restore_topic(partitions: Partitions, row: TopicRow) -> Topic:
     registry, numbers = partitions.registry, range(row.partitions)
-    # Their places first: a start that finds the topic makes all of them, also those of an adopted one.
+    # Placements first: a startup that finds the topic then creates all its partitions, even if it is adopted.
     await asyncio.to_thread(registry.place, {PartitionId(row.id, number): NOWHERE for number in numbers})
     await asyncio.to_thread(registry.add, row)
     topic = partitions.add(row)
-    for at in range(0, len(numbers), _A_TURN):
-        jobs = partitions.making(topic, numbers[at : at + _A_TURN])
-        logs = await asyncio.gather(*(asyncio.to_thread(_made, job) for job in jobs))
-        places = {PartitionId(row.id, one.name.partition): partitions.homes.of(one).id or "" for one in logs}
-        await asyncio.to_thread(registry.place, places)
+    for at in range(0, len(numbers), _CREATE_BATCH):
+        jobs = partitions.making(topic, numbers[at : at + _CREATE_BATCH])
+        logs = await asyncio.gather(*(asyncio.to_thread(_create_log, job) for job in jobs))
+        placements = {
+            PartitionId(row.id, created.name.partition): partitions.homes.of(created).id or "" for created in logs
+        }
+        await asyncio.to_thread(registry.place, placements)
         partitions.made(topic, logs, None)
-    facts = {"topic": row.name, "topic_id": str(row.id), "partitions": row.partitions}
-    log.info("topic taken from the bucket", extra=facts)
+    fields = {"topic": row.name, "topic_id": str(row.id), "partitions": row.partitions}
+    log.info("topic restored from the bucket", extra=fields)
     return topic
 
 
-def _made(job: Making) -> Log:
-    return replace(job, epoch=None).run()  # where it begins the bucket says
+def _create_log(job: Making) -> Log:
+    return replace(job, epoch=None).run()  # The bucket determines the first offset.
 
 
 async def restore_groups(file: GroupFile, coordinator: Coordinator, partitions: Partitions) -> Restored:
-    """Commit what *file* has, durable when this returns. Raises TierdError, OSError."""
+    """Durably commit the group offsets in *file*. Raise TierdError or OSError."""
 
-    def end_of(one: GroupOffset) -> int | None:
-        found = partitions.get(one.topic, one.partition)
-        return None if found is None or one.topic_id not in (None, found.id.topic_id) else _end(found)
+    def end_of(offset: GroupOffset) -> int | None:
+        found = partitions.get(offset.topic, offset.partition)
+        return None if found is None or offset.topic_id not in (None, found.id.topic_id) else _end_offset(found)
 
     restored = await restore(file, coordinator, end_of)
     topic = partitions.topic(OFFSETS_TOPIC)
@@ -106,17 +114,19 @@ async def restore_groups(file: GroupFile, coordinator: Coordinator, partitions: 
 
 
 async def abort_inherited(partitions: Partitions, markers: Markers) -> None:
-    """Abort what is open in `INHERITED` logs: nobody else would, and readers and copies would wait behind it for ever.
-    Before any client is served; durable when this returns. Raises TierdError, OSError."""
+    """Durably abort the open transactions of restored logs (`INHERITED`), before any client is served.
+
+    They have no coordinator, so they would block consumers and uploads forever. Raise TierdError or OSError.
+    """
     if not partitions.registry.get(INHERITED):
         return
-    for partition in [one for one in partitions if one.log.first_open is not None]:
-        for one in (one for one in partition.log.producers if one.txn_first_offset is not None):
-            marker = Marker(one.producer_id, one.epoch, 0, commit=False, decided=True)
+    for partition in [partition for partition in partitions if partition.log.first_open is not None]:
+        for producer in (producer for producer in partition.log.producers if producer.txn_first_offset is not None):
+            marker = Marker(producer.producer_id, producer.epoch, 0, commit=False, decided=True)
             error = (await markers.write(marker, [partition.name]))[partition.name]
-            facts = {"partition": str(partition), "producer": one.producer_id, "first": one.txn_first_offset}
+            fields = {"partition": str(partition), "producer": producer.producer_id, "first": producer.txn_first_offset}
             log.warning(
-                "a transaction whose end the bucket lacks %s", "stays open" if error else "is aborted", extra=facts
+                "restored transaction without an end marker %s", "stays open" if error else "is aborted", extra=fields
             )
         await _flush(partition)
     partitions.registry.put(INHERITED, "")
@@ -128,6 +138,6 @@ async def _flush(partition: Partition) -> None:
         partition.log.flushed(job)
 
 
-def _end(partition: Partition) -> int:
-    """Also of one that waits for the bucket: there it will begin."""
+def _end_offset(partition: Partition) -> int:
+    """Return the log end offset, or the remote end offset if the partition has yet to advance to it."""
     return max(partition.log.log_end, partition.copied_to or 0)

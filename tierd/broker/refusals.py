@@ -1,6 +1,6 @@
-"""Lines about connections that were refused or closed: so many in a minute, then only how many more there were.
+"""The connection limit per IP address, and rate-limited logging of rejected and closed connections.
 
-Strangers cause them: whoever connects a thousand times a second, from one address or from many, fills no disk.
+Untrusted clients trigger these log lines, so there is a limit per minute and the rest are only counted.
 """
 
 import logging
@@ -12,39 +12,38 @@ log = logging.getLogger(__name__)
 
 
 class Refusals:
-    """Loop thread only."""
+    """Event loop thread only."""
 
     def __init__(self, clock: Clock) -> None:
         self._budget = Budget(clock)
 
-    def say(self, level: int, event: str, **facts: object) -> None:
-        """One line, or one more that is left out."""
+    def say(self, level: int, event: str, **fields: object) -> None:
+        """Log the event, or count it as suppressed."""
         if self._budget.spend():
-            log.log(level, event, extra=facts)
+            log.log(level, event, extra=fields)
 
     def sum_up(self) -> None:
-        """Say how many lines were left out; call every now and then."""
+        """Log the number of suppressed lines. Call periodically."""
         if left_out := self._budget.left_out():
-            log.warning("more connections were refused or closed than there are lines", extra={"left_out": left_out})
+            log.warning("suppressed log lines about rejected or closed connections", extra={"left_out": left_out})
 
 
 class Addresses:
-    """How many connections each address has. Loop thread only."""
+    """Counts the connections of each client address. Event loop thread only."""
 
-    def __init__(self, most: int) -> None:
-        self._most = most
+    def __init__(self, limit: int) -> None:
+        self._limit = limit
         self._connections: dict[str, int] = {}
 
     def enter(self, host: str) -> bool:
-        """One more from *host*; False when it has as many as it may have."""
+        """Count a new connection from *host*. Return False if the address is at its limit."""
         number = self._connections.get(host, 0)
-        if number >= self._most:
+        if number >= self._limit:
             return False
         self._connections[host] = number + 1
         return True
 
     def leave(self, host: str) -> None:
-        """One of those that entered has gone."""
         number = self._connections.pop(host) - 1
         if number:
             self._connections[host] = number

@@ -1,6 +1,7 @@
-"""The registry: topics, their ids and settings, and single values; the truth, durable before a client hears of it.
+"""The registry: the SQLite database of topics, partition placements, moves, ACLs, quotas and credentials.
 
-SQLite, WAL, `synchronous=FULL`, one connection; any thread, writes one after the other.
+It is authoritative, and every change is durable before the client gets a response (WAL, `synchronous=FULL`). Any thread
+may use the single connection; writes are serialized.
 """
 
 import json
@@ -80,24 +81,24 @@ CREATE TABLE passwords (
     PRIMARY KEY (user, mechanism)
 ) WITHOUT ROWID;
 """
-_STEPS = (_SCHEMA, _SCHEMA_2, _SCHEMA_3, _SCHEMA_4)
-"""What makes the schema of each version out of the one before."""
-SCHEMA_VERSION = len(_STEPS)
+_MIGRATIONS = (_SCHEMA, _SCHEMA_2, _SCHEMA_3, _SCHEMA_4)
+"""The migration to each schema version from the previous one."""
+SCHEMA_VERSION = len(_MIGRATIONS)
 _MODE = 0o600
 _OTHERS = 0o007
 PasswordRow = tuple[str, int, bytes, int, bytes, bytes]
-"""User, mechanism and what `sasl/scram.py` makes a Credential of."""
+"""User, mechanism, and the fields of a SCRAM credential."""
 
 _COLUMNS = "SELECT id, name, partitions, created_ms, config, adopted, deleted_ms FROM topics "
 _LIVE = _COLUMNS + "WHERE deleted_ms IS NULL ORDER BY name"
 _DELETED = _COLUMNS + "WHERE deleted_ms IS NOT NULL ORDER BY name, id"
 INHERITED = "inherited"
-"""Noted until logs that came out of a bucket are served: their transactions' coordinator has not come with them."""
+"""Meta key that is set until logs restored from a bucket are served. Their transactions have no coordinator state."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TopicRow:
-    """A topic as the registry has it. *config* holds only what a client set, under Kafka's names."""
+    """A topic in the registry. *config* holds only the overrides that clients set, under Kafka's names."""
 
     id: Uuid
     name: str
@@ -105,21 +106,21 @@ class TopicRow:
     created_ms: int
     config: Mapping[str, str] = field(default_factory=dict)
     adopted: bool = False
-    """Found in a data directory that Kafka wrote; its unset settings keep everything."""
+    """Found in a data directory that Kafka wrote. Unset retention settings then keep everything."""
     deleted_ms: int | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MoveRow:
-    """A partition on its way from one data directory to another; both by directory id."""
+    """A move of a partition between two data directories, which are identified by directory id."""
 
     part: PartitionId
     source: str
     target: str
     folder: str
-    """Name of the copy in the target until it gets the partition's."""
+    """The name of the copy in the target directory until it is renamed."""
     swapped: bool = False
-    """The target's copy is whole and may have the partition's name: where both are found, the target's counts."""
+    """The copy is complete and may already be renamed. If both directories exist, the target is authoritative."""
 
 
 _CLOSE_TIMEOUT_S = 5
@@ -127,21 +128,21 @@ _CLOSE_TIMEOUT_S = 5
 
 
 class Registry:
-    """Open registry. Every write is durable when the method returns; DiskFull when there is no room for it."""
+    """Every write is durable when its method returns, and raises DiskFull if there is no space for it."""
 
     def __init__(self, db: sqlite3.Connection, path: Path) -> None:
         self._db = db
         self._path = path
         self._write = threading.Lock()
         self.access_changes = 0
-        """How often rules, limits or passwords have changed since it was opened."""
+        """The number of changes to ACLs, quotas or credentials since the registry was opened."""
 
     @classmethod
     def open(cls, path: Path) -> "Registry":
-        """Open or create *path*. Raises DiskFull, OSError, and StartRefused when it is damaged, locked or newer."""
-        _keep_from_others(path)
+        """Open or create *path*. Raise DiskFull, OSError, or StartRefused if it is damaged, locked or too new."""
+        _restrict_permissions(path)
         try:
-            return cls(open_database(path, _STEPS, "registry"), path)
+            return cls(open_database(path, _MIGRATIONS, "registry"), path)
         except DatabaseDamaged as error:
             raise StartRefused(
                 f"{error}: the registry is damaged; restore it from a copy, or move it away and start with the same "
@@ -165,15 +166,15 @@ class Registry:
             self._db.execute("INSERT INTO meta VALUES (?, ?) ON CONFLICT (key) DO UPDATE SET value = ?2", (key, value))
 
     def topics(self) -> list[TopicRow]:
-        """Topics that are not deleted, by name."""
+        """Return the live topics, sorted by name."""
         return self._rows(_LIVE)
 
     def deleted(self) -> list[TopicRow]:
-        """Deleted topics whose tombstone is not yet known to lie in the bucket."""
+        """Return the deleted topics whose tombstone is not yet confirmed in the bucket."""
         return self._rows(_DELETED)
 
     def add(self, row: TopicRow) -> None:
-        """Add a topic; sqlite3.IntegrityError when the name lives or the id is known (the caller looked)."""
+        """Add a topic. Raise sqlite3.IntegrityError if its name or id is in use; callers check that first."""
         with self._writing():
             self._db.execute(
                 "INSERT INTO topics VALUES (?, ?, ?, ?, ?, ?, ?)",
@@ -196,7 +197,7 @@ class Registry:
             )
 
     def made_here(self, topic_id: Uuid) -> None:
-        """It was not found on a disk that Kafka wrote: the registry that knew it was lost."""
+        """Record that tierd created the topic, which was adopted only because an earlier registry was lost."""
         with self._writing():
             self._db.execute("UPDATE topics SET adopted = 0 WHERE id = ?", (topic_id.raw,))
 
@@ -205,14 +206,14 @@ class Registry:
             self._db.execute("UPDATE topics SET partitions = ? WHERE id = ?", (partitions, topic_id.raw))
 
     def mark_deleted(self, topic_id: Uuid, deleted_ms: int) -> None:
-        """From here on the name is free; the id stays until `forget`."""
+        """Free the topic's name. Its id is kept until `forget`."""
         with self._writing():
             self._db.execute(
                 "UPDATE topics SET deleted_ms = ? WHERE id = ? AND deleted_ms IS NULL", (deleted_ms, topic_id.raw)
             )
 
     def forget(self, topic_id: Uuid) -> None:
-        """Drop a deleted topic; a live one stays, and one of which an offline directory still has partitions."""
+        """Remove a deleted topic, unless an offline directory still has partitions of it."""
         with self._writing():
             self._db.execute(
                 "DELETE FROM topics WHERE id = ?1 AND deleted_ms IS NOT NULL"
@@ -220,15 +221,13 @@ class Registry:
                 (topic_id.raw,),
             )
 
-    # Which data directory has which partition.
-
     def placements(self) -> dict[PartitionId, str]:
-        """The id of the directory of every partition that was ever found or made."""
+        """Return the id of the data directory of every known partition."""
         found = self._read("SELECT topic, partition, directory FROM placements")
         return {PartitionId(Uuid(raw), number): directory for raw, number, directory in found}
 
     def place(self, rows: Mapping[PartitionId, str]) -> None:
-        """Note where partitions are now."""
+        """Record the data directory of each partition."""
         if rows:
             with self._writing():
                 self._db.executemany(
@@ -237,7 +236,7 @@ class Registry:
                 )
 
     def unplace(self, parts: Iterable[PartitionId]) -> None:
-        """These are nowhere any more."""
+        """Remove the placements of partitions that no longer exist."""
         rows = [(part.topic_id.raw, part.partition) for part in parts]
         if rows:
             with self._writing():
@@ -257,7 +256,7 @@ class Registry:
         ]
 
     def note_move(self, row: MoveRow) -> None:
-        """Begin a move, or say how far it has come."""
+        """Record the start or the progress of a move."""
         part = row.part
         with self._writing():
             self._db.execute(
@@ -269,13 +268,11 @@ class Registry:
         with self._writing():
             self._db.execute("DELETE FROM moves WHERE topic = ? AND partition = ?", (part.topic_id.raw, part.partition))
 
-    # Who may do what, and how much of it.
-
     def acls(self) -> list[AclRow]:
         return self._read("SELECT kind, pattern, name, principal, host, operation, permission FROM acls")
 
     def change_acls(self, added: Iterable[AclRow], removed: Iterable[AclRow]) -> None:
-        """All of it or nothing; to add what is there, or to remove what is not, changes nothing."""
+        """Apply the changes atomically. Adding an existing ACL or removing a missing one has no effect."""
         with self._writing():
             self.access_changes += 1
             self._db.executemany("INSERT OR IGNORE INTO acls VALUES (?, ?, ?, ?, ?, ?, ?)", added)
@@ -289,21 +286,19 @@ class Registry:
         return self._read("SELECT entity, key, value FROM quotas")
 
     def change_quotas(self, added: Iterable[QuotaRow], removed: Iterable[tuple[str, str]]) -> None:
-        """All of it or nothing. *removed*: entity and key."""
+        """Apply the changes atomically. *removed* has (entity, key) pairs."""
         with self._writing():
             self.access_changes += 1
             self._db.executemany("DELETE FROM quotas WHERE entity = ? AND key = ?", removed)
             self._db.executemany("INSERT OR REPLACE INTO quotas VALUES (?, ?, ?)", added)
 
-    # What is kept of users' passwords.
-
     def passwords(self, user: str | None = None) -> list[PasswordRow]:
-        """Of one user or of all."""
+        """Return the credentials of one user, or of all."""
         query = "SELECT user, mechanism, salt, iterations, stored_key, server_key FROM passwords"
         return self._read(query) if user is None else self._read(f"{query} WHERE user = ?", (user,))
 
     def change_passwords(self, kept: Iterable[PasswordRow], dropped: Iterable[tuple[str, int]]) -> None:
-        """All of it or nothing. *dropped*: user and mechanism."""
+        """Apply the changes atomically. *dropped* has (user, mechanism) pairs."""
         with self._writing():
             self.access_changes += 1
             self._db.executemany("DELETE FROM passwords WHERE user = ? AND mechanism = ?", dropped)
@@ -334,7 +329,7 @@ class Registry:
 
 
 def settings_for(registry: Registry, defaults: TopicDefaults) -> Callable[[TopicPartition], TopicSettings]:
-    """The settings in force for a partition that a data directory holds; what `LogDirectory.open` asks for."""
+    """Return the function that `LogDirectory.open` uses to get the effective settings of a partition."""
     rows = {row.name: row for row in registry.topics()}
     known: dict[str, TopicSettings] = {}
 
@@ -354,16 +349,16 @@ def settings_for(registry: Registry, defaults: TopicDefaults) -> Callable[[Topic
 
 
 def topic_id_for(registry: Registry) -> Callable[[TopicPartition], Uuid | None]:
-    """The topic id of a partition whose `partition.metadata` is gone, as far as the registry knows it."""
+    """Return a function that looks up the topic id of a partition whose `partition.metadata` is missing."""
     ids = {row.name: row.id for row in registry.topics()}
     return lambda partition: ids.get(partition.topic)
 
 
-def _keep_from_others(path: Path) -> None:
-    """What is kept of passwords can be tried against by whoever reads it. A group may have been let in on purpose."""
+def _restrict_permissions(path: Path) -> None:
+    """Deny access to other users, who could brute-force the password hashes. Group access may be intentional."""
     if not path.exists():
-        with suppress(OSError):  # SQLite comes next and says it better
+        with suppress(OSError):  # SQLite reports the problem more clearly when it opens the file.
             os.close(os.open(path, os.O_CREAT | os.O_CLOEXEC, _MODE))
-    for one in (path, path.with_name(f"{path.name}-wal"), path.with_name(f"{path.name}-shm")):
-        if one.exists() and (mode := one.stat().st_mode) & _OTHERS and one.stat().st_uid == os.geteuid():
-            one.chmod(stat.S_IMODE(mode) & ~_OTHERS)
+    for file in (path, path.with_name(f"{path.name}-wal"), path.with_name(f"{path.name}-shm")):
+        if file.exists() and (mode := file.stat().st_mode) & _OTHERS and file.stat().st_uid == os.geteuid():
+            file.chmod(stat.S_IMODE(mode) & ~_OTHERS)

@@ -1,7 +1,7 @@
-"""Reads from the bucket for fetches: they outlive the fetch that gave up on them, and their silence is remembered.
+"""Manages the remote reads of fetches, and tracks whether the bucket is responding.
 
-A fetch waits at most its max wait. The read goes on; the next fetch of the same range takes its result, and when
-nobody comes for it, it is released: after a while, or at once when descriptors are short.
+A read continues after its fetch has timed out, and the next fetch of the same range takes the result. An unclaimed
+result is released after a delay, or immediately if file descriptors are scarce.
 """
 
 import asyncio
@@ -21,14 +21,14 @@ from tierd.storage.view import LogSlice
 log = logging.getLogger(__name__)
 
 KEEP_S = 5.0
-"""A result that nobody has come for is let go after this."""
+"""How long an unclaimed result is kept."""
 
 Key = tuple[Partition, int, int, bool]
 
 
 @dataclass(frozen=True, slots=True)
 class RemoteWant:
-    """What one partition of one fetch needs of the bucket."""
+    """The remote read for one partition of a fetch."""
 
     partition: Partition
     offset: int
@@ -38,116 +38,116 @@ class RemoteWant:
 
 
 class RemoteReads:
-    """Loop thread only."""
+    """Event loop thread only."""
 
     def __init__(self, tier: RemoteTier, clock: Clock, counters: Counters) -> None:
         self._tier = tier
         self._clock = clock
         self._counters = counters
-        self._left: dict[Key, asyncio.Task[LogSlice]] = {}
-        self._failing = Doubling()
-        self.room = DescriptorRoom(descriptors.for_remote_reads(), self._let_go_oldest)
+        self._detached: dict[Key, asyncio.Task[LogSlice]] = {}
+        self._failure_log = Doubling()
+        self.room = DescriptorRoom(descriptors.for_remote_reads(), self._release_oldest)
 
     def begin(self, want: RemoteWant) -> "asyncio.Task[LogSlice]":
-        """The read of *want*: one that an earlier fetch left behind, or a new one. The caller takes or leaves it."""
-        left = self._left.pop(_key(want), None)
-        if left is not None and not (left.done() and (left.cancelled() or left.exception())):
-            want.partition.tried_ms = self._clock.monotonic_ms()  # asked for again, though one read goes on
-            return left
+        """Return a matching detached read, or start a new one. The caller must take its result or `detach` it."""
+        detached = self._detached.pop(_key(want), None)
+        if detached is not None and not (detached.done() and (detached.cancelled() or detached.exception())):
+            want.partition.tried_ms = self._clock.monotonic_ms()  # Counts as a new attempt.
+            return detached
         return asyncio.get_running_loop().create_task(self._read(want))
 
     def leave(self, want: RemoteWant, task: "asyncio.Task[LogSlice]") -> None:
-        """The fetch gives up: keep the read for the next one."""
+        """Keep a read that its fetch no longer waits for, so that the next fetch can take it."""
         key = _key(want)
-        if key in self._left:
+        if key in self._detached:
             task.add_done_callback(_release)
             return
-        self._left[key] = task
+        self._detached[key] = task
         task.add_done_callback(lambda done: self._expire_later(key, done))
 
     def away(self, partition: Partition) -> bool:
-        """Whether the bucket has not answered reads of this partition for 30 s."""
+        """Return whether remote reads of this partition have gone unanswered for 30 s."""
         return partition.reads_refused(self._clock.monotonic_ms())
 
     async def close(self) -> None:
-        """Cancel and release what is left."""
-        left, self._left = self._left, {}
-        for task in left.values():
+        """Cancel and release the detached reads."""
+        detached, self._detached = self._detached, {}
+        for task in detached.values():
             task.cancel()
             task.add_done_callback(_release)
-        await asyncio.gather(*left.values(), return_exceptions=True)
+        await asyncio.gather(*detached.values(), return_exceptions=True)
 
     async def _read(self, want: RemoteWant) -> LogSlice:
-        self._note_try(want.partition)
+        self._record_attempt(want.partition)
         await self.room.take()
         try:
-            slice_ = await self._ask(want)
+            slice_ = await self._read_from_tier(want)
         except BaseException:
             self.room.give(A_READ)
             raise
-        self._count(slice_)
+        self._account_descriptors(slice_)
         return slice_
 
-    def _count(self, slice_: LogSlice) -> None:
-        """Of what was set aside for the read, its descriptors stay out until it is released."""
-        out, on_release = len({span.fd for span in slice_.spans}), slice_.on_release
-        self.room.give(A_READ - out)
+    def _account_descriptors(self, slice_: LogSlice) -> None:
+        """Return the unused part of the reservation now, and the rest when the slice is released."""
+        held, on_release = len({span.fd for span in slice_.spans}), slice_.on_release
+        self.room.give(A_READ - held)
         if on_release is None:
             return
 
         def release() -> None:
             on_release()
-            self.room.give(out)
+            self.room.give(held)
 
         slice_.on_release = release
 
-    async def _ask(self, want: RemoteWant) -> LogSlice:
+    async def _read_from_tier(self, want: RemoteWant) -> LogSlice:
         partition = want.partition
         try:
             slice_ = await self._tier.read(
                 partition.id, want.offset, max_bytes=want.max_bytes, stop=want.stop, committed=want.committed
             )
         except RemoteUnavailable as error:
-            self._failed(want, logging.WARNING, "remote read failed", error)
+            self._record_failure(want, logging.WARNING, "remote read failed", error)
             raise
         except DiskFull as error:
-            self._failed(want, logging.WARNING, "no room for what was read", error)
+            self._record_failure(want, logging.WARNING, "no disk space for the remote read cache", error)
             raise
         except CorruptFile as error:
             partition.silent_ms = None
             partition.unreadable = (want.offset, str(error))
-            self._failed(want, logging.ERROR, "remote data is corrupt", error)
+            self._record_failure(want, logging.ERROR, "remote data is corrupt", error)
             raise
-        except Archived as error:  # of this segment only; it may be thawed meanwhile
+        except Archived as error:  # Affects only this segment, which may be restored later.
             partition.silent_ms = None
             partition.unreadable = (want.offset, str(error))
-            self._failed(want, logging.ERROR, "what is asked for is archived", error)
+            self._record_failure(want, logging.ERROR, "remote segment is in an archive storage class", error)
             raise
-        except TierdError as error:  # the disk of the read cache, say
-            self._failed(want, logging.ERROR, "remote read failed", error)
+        except TierdError as error:  # For example, a disk error in the read cache.
+            self._record_failure(want, logging.ERROR, "remote read failed", error)
             raise
         partition.silent_ms = None
         if partition.unreadable is not None and partition.unreadable[0] == want.offset:
             partition.unreadable = None
-        self._failing.well((partition.id, want.offset))
+        self._failure_log.well((partition.id, want.offset))
         return slice_
 
-    def _failed(self, want: RemoteWant, level: int, what: str, error: TierdError) -> None:
-        """Clients ask for the same again and again: not every time is worth a line."""
+    def _record_failure(self, want: RemoteWant, level: int, event: str, error: TierdError) -> None:
+        """Count the failure and log it, with throttling, because clients retry the same offset."""
         self._counters.remote_reads_failed += 1
-        times = self._failing.failed((want.partition.id, want.offset))
+        times = self._failure_log.failed((want.partition.id, want.offset))
         if times is not None:
-            facts = {"partition": str(want.partition), "offset": want.offset, "times": times, "why": str(error)}
-            log.log(level, what, extra=facts)
+            fields = {"partition": str(want.partition), "offset": want.offset, "times": times, "why": str(error)}
+            log.log(level, event, extra=fields)
 
-    def _note_try(self, partition: Partition) -> None:
+    def _record_attempt(self, partition: Partition) -> None:
         now = self._clock.monotonic_ms()
         if partition.silent_ms is None or now - partition.tried_ms > AWAY_MS:
-            partition.silent_ms = now  # An old failure that nobody followed up says nothing about now.
+            partition.silent_ms = now  # An old failure without a recent attempt says nothing about the present.
         partition.tried_ms = now
 
-    def _let_go_oldest(self) -> bool:
-        for key, task in self._left.items():
+    def _release_oldest(self) -> bool:
+        for key, task in self._detached.items():
             if task.done():
                 self._expire(key, task)
                 return True
@@ -160,8 +160,8 @@ class RemoteReads:
         task.get_loop().call_later(KEEP_S, self._expire, key, task)
 
     def _expire(self, key: Key, task: "asyncio.Task[LogSlice]") -> None:
-        if self._left.get(key) is task:
-            del self._left[key]
+        if self._detached.get(key) is task:
+            del self._detached[key]
             _release(task)
 
 

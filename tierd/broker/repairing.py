@@ -1,4 +1,4 @@
-"""Damage that a read has met is repaired in a thread, a segment at a time; meanwhile what wants to read there waits."""
+"""Repairs damaged segments that reads have found, one at a time in a thread. Reads of such a segment wait."""
 
 import logging
 from asyncio import get_running_loop
@@ -17,7 +17,7 @@ log = logging.getLogger(__name__)
 
 
 class RepairThread:
-    """Takes what the data directories have to repair from its beginning to `close`. Loop thread only."""
+    """Runs the repairs of all data directories from construction until `close`. Event loop thread only."""
 
     def __init__(
         self, partitions: Partitions, tier: RemoteTier | None, broken: Callable[[BaseException], None]
@@ -25,40 +25,40 @@ class RepairThread:
         self._partitions = partitions
         self._tier = tier
         self._thread = ThreadPoolExecutor(1, "repairs")
-        self._ongoing = Ongoing(broken)
+        self._tasks = Ongoing(broken)
         for directory in partitions.directories:
             directory.repairs.hand_over = partial(self._begin, directory.repairs)
 
     async def close(self) -> None:
-        """Wait for what has begun: files change no more. What is met from then on is repaired at once."""
+        """Wait for the repairs in progress, so that no file changes afterwards. Later repairs run synchronously."""
         for directory in self._partitions.directories:
             directory.repairs.hand_over = None
-        await self._ongoing.settle()
+        await self._tasks.settle()
         self._thread.shutdown(wait=False)
 
     def _begin(self, repairs: Repairs, repair: Repair) -> None:
-        self._ongoing.begin(self._run(repairs, repair))
+        self._tasks.begin(self._run(repairs, repair))
 
     async def _run(self, repairs: Repairs, repair: Repair) -> None:
         where = repair.segment.where
         try:
-            take_in = await get_running_loop().run_in_executor(self._thread, repair.work)
-            take_in()
+            apply_result = await get_running_loop().run_in_executor(self._thread, repair.work)
+            apply_result()
         except (TierdError, OSError) as error:
             repairs.end(repair, error)
-            if not repair.segment.gone:  # deleted meanwhile, with its files
-                log.error("a damaged segment could not be repaired", extra={"log": where, "why": str(error)})
+            if not repair.segment.gone:  # Otherwise it was deleted meanwhile, with its files.
+                log.error("cannot repair damaged segment", extra={"log": where, "why": str(error)})
         else:
             repairs.end(repair)
-            log.info("a damaged segment has been repaired", extra={"log": where})
-        self._tell(repair)
+            log.info("repaired damaged segment", extra={"log": where})
+        self._notify(repair)
 
-    def _tell(self, repair: Repair) -> None:
-        """Whoever waits for the partition looks again."""
+    def _notify(self, repair: Repair) -> None:
+        """Update the tierer and wake the partition's waiters."""
         name = parse_partition_directory(repair.segment.directory.name)
         partition = None if name is None else self._partitions.get(name.topic, name.partition)
         if partition is None:
             return
-        if partition.id not in self._partitions.waiting:  # the tierer hears of those once they have begun
+        if partition.id not in self._partitions.waiting:  # Waiting partitions are reported when they begin.
             partition.tell(self._tier)
         partition.wake()

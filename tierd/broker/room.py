@@ -1,13 +1,13 @@
-"""Memory for requests that are being received, over all connections: who may grow, who waits, who comes next.
+"""Limits the total memory of the requests that are being received on all connections.
 
-Three parts, so that neither half-received requests block each other nor large ones the small:
+The limit has three parts, so that partial requests cannot deadlock each other and large ones cannot block small ones:
 
-- what all share: a buffer grows with what really came. Beyond a steady buffer only half of it may be used.
-- seats: a request that gets no more of the shared part waits for a seat, which holds all of it, so that it can finish
-  whatever the others do. The smallest comes first.
-- the large seat, for one request of any size, in order of arrival. Who sits may finish, so there is always a next.
+- Shared memory: a buffer grows with the bytes received. Buffers above the steady size may use only half of this part.
+- Reservations: a request that gets no more shared memory waits for a reservation of its full size, so that it can
+  finish regardless of the others. The smallest request is served first.
+- The large reservation: one request of any size, in arrival order. It can always finish, which guarantees progress.
 
-What a connection has anyway (FIRST_BYTES) is not counted: it is bounded by the number of connections.
+The initial buffer of each connection is not counted, because the connection limit bounds it.
 """
 
 from enum import Enum, auto
@@ -16,36 +16,36 @@ from typing import Generic, NamedTuple, TypeVar
 from tierd.wire.frame import FIRST_BYTES, LENGTH_BYTES, STEADY_BYTES
 
 Who = TypeVar("Who")
-_PART = 8  # the seats have this part of the limit
+_RESERVED_DIVISOR = 8  # Reservations get 1/8 of the limit.
 
 
-class _Place(Enum):
+class _Part(Enum):
     SHARED = auto()
-    SEAT = auto()
-    LARGE_SEAT = auto()
+    RESERVED = auto()
+    LARGE = auto()
     LENT = auto()
 
 
-class _Waits(NamedTuple):
+class _Demand(NamedTuple):
     needed_bytes: int
     capacity_bytes: int
 
 
 class Room(Generic[Who]):
-    """Bookkeeping only. *Who* receives: compared and hashed, never called."""
+    """Does the accounting only. An owner is any hashable value that identifies a connection."""
 
     def __init__(self, limit_bytes: int, max_frame_bytes: int) -> None:
         self._large_bytes = max_frame_bytes + LENGTH_BYTES
-        self._seats_bytes = limit_bytes // _PART
-        self._shared_bytes = max(limit_bytes - self._large_bytes - self._seats_bytes, self._seats_bytes)
-        self._held: dict[Who, tuple[_Place, int]] = {}
-        self._waiting: dict[Who, _Waits] = {}
-        self._used = dict.fromkeys(_Place, 0)
+        self._reserved_bytes = limit_bytes // _RESERVED_DIVISOR
+        self._shared_bytes = max(limit_bytes - self._large_bytes - self._reserved_bytes, self._reserved_bytes)
+        self._held: dict[Who, tuple[_Part, int]] = {}
+        self._waiting: dict[Who, _Demand] = {}
+        self._used = dict.fromkeys(_Part, 0)
 
     @property
     def bound_bytes(self) -> int:
-        """Most that is given out: the limit, or little more than the largest request where the limit is no more."""
-        return self._shared_bytes + self._seats_bytes + self._large_bytes
+        """The most that is granted: the limit, or a little more than the largest request if the limit is below that."""
+        return self._shared_bytes + self._reserved_bytes + self._large_bytes
 
     @property
     def used_bytes(self) -> int:
@@ -53,88 +53,88 @@ class Room(Generic[Who]):
 
     @property
     def waiting(self) -> int:
-        """How many wait."""
+        """The number of waiting owners."""
         return len(self._waiting)
 
-    def waits(self, who: Who) -> bool:
-        return who in self._waiting
+    def waits(self, owner: Who) -> bool:
+        return owner in self._waiting
 
-    def holds(self, who: Who) -> bool:
-        """Whether *who* has more than what everybody has."""
-        return who in self._held
+    def holds(self, owner: Who) -> bool:
+        """Return whether *owner* has more than the initial buffer."""
+        return owner in self._held
 
-    def seated(self, who: Who) -> bool:
-        """Whether there is room for the whole request of *who*."""
-        return who in self._held and self._held[who][0] is not _Place.SHARED
+    def seated(self, owner: Who) -> bool:
+        """Return whether memory is reserved for the whole request of *owner*."""
+        return owner in self._held and self._held[owner][0] is not _Part.SHARED
 
-    def like(self, who: Who, capacity_bytes: int) -> bool:
-        """Growth for speed alone: only while there is plenty."""
-        return not self._waiting and self._share(who, capacity_bytes, self._shared_bytes // 2)
+    def like(self, owner: Who, capacity_bytes: int) -> bool:
+        """Grant growth that only improves throughput, as long as plenty of memory is free."""
+        return not self._waiting and self._try_share(owner, capacity_bytes, self._shared_bytes // 2)
 
-    def grow(self, who: Who, capacity_bytes: int, needed_bytes: int) -> bool:
-        """Whether *who* may have a buffer of *capacity_bytes* for a request of *needed_bytes*; else it waits."""
-        if self.seated(who) or self._give(who, _Waits(needed_bytes, capacity_bytes)):
-            self._waiting.pop(who, None)
+    def grow(self, owner: Who, capacity_bytes: int, needed_bytes: int) -> bool:
+        """Grant a buffer of *capacity_bytes* for a request of *needed_bytes*, or queue *owner* and return False."""
+        if self.seated(owner) or self._try_grant(owner, _Demand(needed_bytes, capacity_bytes)):
+            self._waiting.pop(owner, None)
             return True
-        if not self._used[_Place.LARGE_SEAT] and not self._waiting:
-            self._put(who, _Place.LARGE_SEAT, needed_bytes)
+        if not self._used[_Part.LARGE] and not self._waiting:
+            self._account(owner, _Part.LARGE, needed_bytes)
             return True
-        self._waiting.setdefault(who, _Waits(needed_bytes, capacity_bytes))
+        self._waiting.setdefault(owner, _Demand(needed_bytes, capacity_bytes))
         return False
 
-    def lend(self, who: Who, needed_bytes: int) -> None:
-        """Beyond every limit: only for what is received, answered and given back within this turn."""
-        self._waiting.pop(who, None)
-        self._put(who, _Place.LENT, needed_bytes)
+    def lend(self, owner: Who, needed_bytes: int) -> None:
+        """Grant memory beyond all limits, for a request that is received, handled and freed without yielding."""
+        self._waiting.pop(owner, None)
+        self._account(owner, _Part.LENT, needed_bytes)
 
-    def settle(self, who: Who, capacity_bytes: int) -> None:
-        """*who* has this much and needs no more for the moment: it leaves its seat and waits for nothing."""
-        self._waiting.pop(who, None)
-        self._put(who, _Place.SHARED, capacity_bytes)
+    def settle(self, owner: Who, capacity_bytes: int) -> None:
+        """Record the current buffer size of *owner*, and drop its reservation and its place in the queue."""
+        self._waiting.pop(owner, None)
+        self._account(owner, _Part.SHARED, capacity_bytes)
 
-    def leave(self, who: Who) -> None:
-        """Everything of *who* is free again."""
-        self.settle(who, 0)
+    def leave(self, owner: Who) -> None:
+        """Free all memory of *owner*."""
+        self.settle(owner, 0)
 
     def next(self) -> list[Who]:
-        """Those that waited and may go on now."""
-        found = []
-        for who, waits in sorted(self._waiting.items(), key=lambda item: item[1]):
-            if self._give(who, waits):
-                found.append(who)
-            elif waits.needed_bytes > self._seats_bytes - self._used[_Place.SEAT]:
-                break  # Those behind it need more.
-        for who in found:
-            del self._waiting[who]
-        if self._waiting and not self._used[_Place.LARGE_SEAT]:
-            who = next(iter(self._waiting))
-            self._put(who, _Place.LARGE_SEAT, self._waiting.pop(who).needed_bytes)
-            found.append(who)
-        return found
+        """Grant memory to as many waiting owners as possible, and return them."""
+        admitted = []
+        for owner, demand in sorted(self._waiting.items(), key=lambda item: item[1]):
+            if self._try_grant(owner, demand):
+                admitted.append(owner)
+            elif demand.needed_bytes > self._reserved_bytes - self._used[_Part.RESERVED]:
+                break  # The remaining ones need even more.
+        for owner in admitted:
+            del self._waiting[owner]
+        if self._waiting and not self._used[_Part.LARGE]:
+            owner = next(iter(self._waiting))
+            self._account(owner, _Part.LARGE, self._waiting.pop(owner).needed_bytes)
+            admitted.append(owner)
+        return admitted
 
-    def _give(self, who: Who, waits: _Waits) -> bool:
-        """Of the shared part, or a seat."""
-        most = self._shared_bytes if waits.capacity_bytes <= STEADY_BYTES else self._shared_bytes // 2
-        if self._share(who, waits.capacity_bytes, most):
+    def _try_grant(self, owner: Who, demand: _Demand) -> bool:
+        """Grant shared memory or a reservation."""
+        max_bytes = self._shared_bytes if demand.capacity_bytes <= STEADY_BYTES else self._shared_bytes // 2
+        if self._try_share(owner, demand.capacity_bytes, max_bytes):
             return True
-        if self._used[_Place.SEAT] + waits.needed_bytes > self._seats_bytes:
+        if self._used[_Part.RESERVED] + demand.needed_bytes > self._reserved_bytes:
             return False
-        self._put(who, _Place.SEAT, waits.needed_bytes)
+        self._account(owner, _Part.RESERVED, demand.needed_bytes)
         return True
 
-    def _share(self, who: Who, capacity_bytes: int, most_bytes: int) -> bool:
-        place, held = self._held.get(who, (_Place.SHARED, 0))
+    def _try_share(self, owner: Who, capacity_bytes: int, max_bytes: int) -> bool:
+        part, held = self._held.get(owner, (_Part.SHARED, 0))
         more = capacity_bytes - FIRST_BYTES - held
-        if more > 0 and self._used[_Place.SHARED] + more > most_bytes:
+        if more > 0 and self._used[_Part.SHARED] + more > max_bytes:
             return False
-        if place is _Place.SHARED:
-            self._put(who, place, capacity_bytes)
+        if part is _Part.SHARED:
+            self._account(owner, part, capacity_bytes)
         return True
 
-    def _put(self, who: Who, place: _Place, size_bytes: int) -> None:
-        before, held = self._held.pop(who, (place, 0))
+    def _account(self, owner: Who, part: _Part, size_bytes: int) -> None:
+        before, held = self._held.pop(owner, (part, 0))
         self._used[before] -= held
         counted = max(size_bytes - FIRST_BYTES, 0)
         if counted:
-            self._held[who] = (place, counted)
-            self._used[place] += counted
+            self._held[owner] = (part, counted)
+            self._used[part] += counted

@@ -1,7 +1,7 @@
-"""The send side of one connection: bytes and file spans to a non-blocking socket, without waiting for a disk.
+"""The send side of a connection: writes bytes and file spans to a non-blocking socket without blocking on the disk.
 
-`sendfile` on a non-blocking socket still blocks on a disk read, so spans are probed first (RWF_NOWAIT, 1 us per
-probe) and cold ones are read into the page cache by a thread. Small bodies are joined to their header: one send.
+`sendfile` blocks on disk reads even if the socket is non-blocking. Spans are therefore probed first (RWF_NOWAIT, 1 us
+per probe), and a thread reads cold ones into the page cache. Small bodies are sent together with their header.
 """
 
 import errno
@@ -15,23 +15,23 @@ from typing import Protocol
 from tierd.storage.view import FileSpan, LogSlice
 
 Reply = bytes | list[bytes | LogSlice]
-"""What goes out for one request; slices are released once sent, or when the connection closes."""
+"""The response to one request. Its slices are released when they are sent or the connection closes."""
 
 INLINE_BYTES = 16 * 1024
-"""Bodies up to this are read and sent together with their header."""
+"""Bodies up to this size are read into memory and sent together with their header."""
 WINDOW_BYTES = 4 * 1024 * 1024
-"""Checked for residency and handed to sendfile at once."""
+"""The amount that is probed and passed to sendfile at a time."""
 TURN_BYTES = WINDOW_BYTES
-"""Sent of spans before others get their turn: a peer that takes as fast as it is sent to would keep the loop for all of
-its answer. About a millisecond; a quarter of it costs a third more CPU at 50 MiB."""
+"""File data sent before yielding, so that a fast consumer cannot hold the event loop for its whole response. This takes
+about a millisecond. A quarter of this value costs a third more CPU on a 50 MiB response."""
 PROBE_BYTES = 128 * 1024
 COLD_BYTES = 1024 * 1024
-"""Read by a thread at once when not in the page cache."""
+"""The amount that a thread reads into the page cache at a time."""
 _READ_BYTES = 256 * 1024
 _NOWAIT = 0x8
-"""RWF_NOWAIT of linux/fs.h. Python has the name, and preadv2 itself, only where it was built for a glibc of 2017 or
-later; conda's was not."""
-_ONE_SLICE = 3  # parts of an answer with records of one partition: what stands before them, they, what follows
+"""RWF_NOWAIT from linux/fs.h. Python has the constant, and preadv2, only if it was built against a glibc of 2017 or
+later, which conda's was not."""
+_ONE_SLICE = 3  # A response with the records of one partition: prefix, records, suffix.
 
 
 class Pumped(Enum):
@@ -41,30 +41,30 @@ class Pumped(Enum):
 
 
 class SpanCutShort(ConnectionError):
-    """A file ended before its span did: the length already sent can no longer be kept, only closing helps."""
+    """A file is shorter than its span. The frame length has already been sent, so the connection must be closed."""
 
 
 class ReadFailed(OSError):
-    """The disk did not give the bytes of a span; `filename` says whose."""
+    """A disk error while reading a span. `filename` is the affected file."""
 
     def __init__(self, error: OSError, fd: int) -> None:
         super().__init__(error.errno, error.strerror, os.readlink(f"/proc/self/fd/{fd}"))
 
 
-_OF_THE_DISK = frozenset({errno.EIO, errno.EROFS, errno.ENODEV, errno.ENXIO, errno.EUCLEAN, errno.EBADMSG})
-"""What sendfile says of the file, not of the socket."""
+_DISK_ERRNOS = frozenset({errno.EIO, errno.EROFS, errno.ENODEV, errno.ENXIO, errno.EUCLEAN, errno.EBADMSG})
+"""The sendfile errors that concern the file, not the socket."""
 
 
 @dataclass(slots=True)
 class ColdRead:
-    """Part of a span that is not in the page cache; `run` belongs into a thread. Raises ReadFailed."""
+    """Part of a span that is not in the page cache."""
 
     fd: int
     position: int
     length: int
 
     def run(self) -> None:
-        """Read it once, and let the kernel begin with what follows."""
+        """Read it into the page cache and start readahead. Call in a thread. Raise ReadFailed."""
         try:
             self._read()
         except OSError as error:
@@ -75,21 +75,21 @@ class ColdRead:
         scratch = bytearray(min(self.length, _READ_BYTES))
         position, stop = self.position, self.position + self.length
         while position < stop:
-            got = os.preadv(self.fd, [scratch], position)
-            if got == 0:
+            count = os.preadv(self.fd, [scratch], position)
+            if count == 0:
                 return
-            position += got
+            position += count
 
 
 class Sends(Protocol):
-    """What is asked of a socket that does not block."""
+    """The methods used on a non-blocking socket."""
 
     def fileno(self) -> int: ...
     def send(self, data: bytes | memoryview, flags: int = 0, /) -> int: ...
 
 
 class Outgoing:
-    """What waits to be sent on one socket, in order. Loop thread only."""
+    """The send queue of one socket. Event loop thread only."""
 
     turn_bytes = TURN_BYTES
     __slots__ = ("_position", "_sock", "_sock_fd", "_stop", "_turn_stop", "_warm", "items", "sent_bytes")
@@ -98,15 +98,15 @@ class Outgoing:
         self._sock = sock
         self._sock_fd = sock.fileno()
         self.items: deque[bytes | memoryview | FileSpan | LogSlice] = deque()
-        # Of the span at the head: next byte, its end, and up to where pages are known to be in memory.
+        # For the first queued span: the next byte, its end, and the end of the pages known to be resident.
         self._position = self._stop = self._warm = 0
         self.sent_bytes = self._turn_stop = 0
 
     def send(self, reply: Reply) -> Pumped:
-        """Queue *reply* and send what the socket takes. Raises OSError when the peer is gone."""
+        """Queue *reply* and send as much as the socket accepts. Raise OSError if the peer has disconnected."""
         if not isinstance(reply, bytes):
-            if len(reply) == _ONE_SLICE and type(found := reply[1]) is LogSlice and self._goes_at_once(found):
-                return self._send_records(reply[0], found, reply[2])  # type: ignore[arg-type]
+            if len(reply) == _ONE_SLICE and type(records := reply[1]) is LogSlice and self._can_send_directly(records):
+                return self._send_records(reply[0], records, reply[2])  # type: ignore[arg-type]
             body = sum([part.length for part in reply if type(part) is LogSlice])
             data = self._inlined(reply) if body <= INLINE_BYTES else None
             if data is None:
@@ -119,9 +119,9 @@ class Outgoing:
         return self.pump()
 
     def pump(self) -> Pumped:
-        """Send until all is gone, the socket is full, pages must be read (see `cold`), or others must have a turn.
+        """Send until the queue is empty (DONE), the socket is full (FULL), or pages must be read from disk (COLD).
 
-        After a turn that is FULL, too: the loop comes back at once when the socket is not.
+        It also returns FULL to yield; the event loop calls back immediately if the socket is still writable.
         """
         items = self.items
         self._turn_stop = self.sent_bytes + self.turn_bytes
@@ -139,7 +139,7 @@ class Outgoing:
         return Pumped.DONE
 
     def cold(self) -> ColdRead:
-        """The read that `pump` waits for; after it call `warmed`."""
+        """Return the read that `pump` is waiting for. Call `mark_resident` after running it."""
         span = self.items[0]
         assert isinstance(span, FileSpan)
         return ColdRead(span.fd, self._position, min(COLD_BYTES, self._stop - self._position))
@@ -149,12 +149,12 @@ class Outgoing:
 
     @property
     def held_bytes(self) -> int:
-        """Memory that waits to be sent, beside what is in files; of what was sent in part, all of it."""
-        whole = [item.obj if type(item) is memoryview else item for item in self.items]
-        return sum([len(item) for item in whole if isinstance(item, bytes)])
+        """The memory of queued data, excluding file spans. A partly sent buffer counts in full."""
+        buffers = [item.obj if type(item) is memoryview else item for item in self.items]
+        return sum([len(item) for item in buffers if isinstance(item, bytes)])
 
     def drop(self) -> None:
-        """Forget everything; slices are released."""
+        """Discard the queue and release its slices."""
         for item in self.items:
             if type(item) is LogSlice:
                 item.release()
@@ -172,7 +172,7 @@ class Outgoing:
                     if os.preadv(span.fd, [body], span.position, _NOWAIT) != span.length:
                         return None
                 except (OSError, NotImplementedError):
-                    return None  # Cold, or nobody can say: the long way knows what to do.
+                    return None  # Not resident, or the probe is unsupported. The sendfile path handles both.
                 parts.append(body)
         for part in reply:
             if type(part) is LogSlice:
@@ -187,24 +187,24 @@ class Outgoing:
             elif part:
                 self.items.append(part)
 
-    def _goes_at_once(self, found: LogSlice) -> bool:
-        return len(found.spans) == 1 and found.length > INLINE_BYTES and not self.items
+    def _can_send_directly(self, records: LogSlice) -> bool:
+        return len(records.spans) == 1 and records.length > INLINE_BYTES and not self.items
 
-    def _send_records(self, head: bytes, found: LogSlice, tail: bytes) -> Pumped:
-        """An answer with records out of one file, as most are: what the socket does not take now is queued."""
-        span = found.spans[0]
+    def _send_records(self, head: bytes, records: LogSlice, tail: bytes) -> Pumped:
+        """Fast path for the common response with records from one file. Queue what the socket does not accept."""
+        span = records.spans[0]
         state = self._send_now(head, socket.MSG_MORE)
         if state is Pumped.DONE:
             self._turn_stop = self.sent_bytes + self.turn_bytes
             try:
                 state = self._send_span(span)
             except OSError:
-                self.items.append(found)  # for `drop`
+                self.items.append(records)  # So that `drop` releases it.
                 raise
             if state is Pumped.DONE:
-                found.release()
+                records.release()
                 return self._send_now(tail)
-        self.items.extend((span, found, tail))
+        self.items.extend((span, records, tail))
         return state
 
     def _send_now(self, data: bytes, flags: int = 0) -> Pumped:
@@ -219,7 +219,7 @@ class Outgoing:
         return Pumped.FULL
 
     def _send_bytes(self, data: bytes | memoryview) -> bool:
-        # A header waits for its records: by itself it would only wake the client once more.
+        # Hold a header back until its records follow, to save the client a wakeup.
         more = socket.MSG_MORE if len(self.items) > 1 and type(self.items[1]) is FileSpan else 0
         try:
             sent = self._sock.send(data, more)
@@ -248,7 +248,7 @@ class Outgoing:
             except (BlockingIOError, InterruptedError):
                 return Pumped.FULL
             except OSError as error:
-                if error.errno not in _OF_THE_DISK:
+                if error.errno not in _DISK_ERRNOS:
                     raise
                 raise ReadFailed(error, span.fd) from error
             if sent == 0:
@@ -263,7 +263,7 @@ _ONE_BYTE = [bytearray(1)]
 
 
 def resident_until(fd: int, position: int, stop: int) -> int:
-    """Up to where [position, stop) is in the page cache, probed every 128 KiB."""
+    """Return the position up to which [position, stop) is in the page cache, probing every 128 KiB."""
     at = position
     while True:
         try:
@@ -271,14 +271,14 @@ def resident_until(fd: int, position: int, stop: int) -> int:
         except BlockingIOError:
             return at
         except (OSError, NotImplementedError):
-            return stop  # File system or Python have no RWF_NOWAIT, or the read fails: sendfile will say so.
+            return stop  # RWF_NOWAIT is unsupported, or the read failed and sendfile will report that.
         if at == stop - 1:
             return stop
         at = min(at + PROBE_BYTES, stop - 1)
 
 
 def release(reply: Reply | None) -> None:
-    """An answer that nobody will get."""
+    """Release the slices of a response that will not be sent."""
     if isinstance(reply, list):
         for part in reply:
             if not isinstance(part, bytes):

@@ -1,4 +1,4 @@
-"""All connections: who may connect, how much they may receive together, who idles or dawdles."""
+"""Manages all client connections: connection limits, request memory, and timeouts for idle or slow clients."""
 
 import asyncio
 import logging
@@ -12,10 +12,9 @@ from typing import NamedTuple
 from tierd.base import descriptors
 from tierd.base.clock import Clock
 from tierd.base.session import Principal, Session
-from tierd.broker.connection import Connection, Serve
+from tierd.broker.connection import Connection, Serve, Sock
 from tierd.broker.counters import Counters
 from tierd.broker.entrances import PLAIN, Door, Entrance
-from tierd.broker.host import Sock
 from tierd.broker.refusals import Addresses, Refusals
 from tierd.broker.room import Room
 from tierd.broker.sasl.gate import SaslGate
@@ -34,15 +33,15 @@ log = logging.getLogger(__name__)
 SWEEP_S = 5.0
 SWEPT_A_TURN = 500
 UNKNOWN_MS = 30_000
-"""Who has not authenticated by then, where that is asked for, is closed."""
+"""On SASL listeners, a connection that has not authenticated within this time is closed."""
 STALLED_MS = 10_000
-"""While others wait for room, a request that came slower than SLOWEST over this time costs its connection."""
+"""While others wait for request memory, a request that arrives below the minimum rate for this long is aborted."""
 SLOWEST_BYTES_S = 16 * 1024
 _TRIM_EVERY_S = 1.0
 
 
 class Server:
-    """The doors and the connections that came through them. Loop thread only."""
+    """Owns the listening sockets and the connections. Event loop thread only."""
 
     def __init__(
         self,
@@ -53,8 +52,7 @@ class Server:
         read_failed: Callable[[ReadFailed], None] = lambda _: None,
         counters: Counters | None = None,
     ) -> None:
-        """*readers*: threads for reads of cold pages, not ours to shut down. *read_failed*: told of local files that
-        could not be read."""
+        """*readers* read cold pages; the caller shuts them down. *read_failed* is called for unreadable local files."""
         self._serve = serve
         self._limits = limits
         self._clock = clock
@@ -63,15 +61,15 @@ class Server:
         self.read_failed = read_failed
         self._connections: dict[Connection, None] = {}
         self.room: Room[Connection] = Room(limits.max_in_flight_bytes, limits.max_frame_bytes)
-        self._most = min(limits.max_connections, descriptors.for_sockets() or limits.max_connections)
-        self._letting_in = False
+        self._max_connections = min(limits.max_connections, descriptors.for_sockets() or limits.max_connections)
+        self._admission_scheduled = False
         self._trimmed_s = -_TRIM_EVERY_S
-        self._doors: list[Door] = []
+        self._acceptors: list[Door] = []
         self._addresses = Addresses(limits.max_connections_per_ip)
-        self._refusals = Refusals(clock)
-        self._handshakes = Handshakes(self._handshake_failed, self._refusals)
+        self._rejections = Refusals(clock)
+        self._handshakes = Handshakes(self._handshake_failed, self._rejections)
         self.audit: Audit | None = None
-        """Told of certificates that were refused, if somebody wants to know."""
+        """Receives rejected client certificates, if auditing is enabled."""
         self._sweeper: asyncio.TimerHandle | None = None
         self._waits = Waits()
         self._emptied: asyncio.Event | None = None
@@ -91,25 +89,27 @@ class Server:
     def buffered_bytes(self) -> int:
         return self.room.used_bytes
 
-    def listen(self, host: str, port: int, entrance: Entrance = PLAIN) -> tuple[str, int]:
-        """Open a door, beside those that are open; give the real address. Raises StartRefused."""
+    def listen(self, host: str, port: int, security: Entrance = PLAIN) -> tuple[str, int]:
+        """Open another listening socket and return its bound address. Raise StartRefused."""
         self.loop = asyncio.get_running_loop()
-        door = Door(entrance, self._welcome)
-        bound = door.open(host, port)
-        self._doors.append(door)
+        acceptor = Door(security, self._on_accept)
+        bound = acceptor.open(host, port)
+        self._acceptors.append(acceptor)
         if self._sweeper is None:
             self._sweeper = self.loop.call_later(SWEEP_S, self._sweep)
-            if self._most < self._limits.max_connections:
-                log.warning("fewer connections than set: the limit of open files is low", extra={"most": self._most})
+            if self._max_connections < self._limits.max_connections:
+                log.warning(
+                    "connection limit reduced to fit the open file limit", extra={"most": self._max_connections}
+                )
         return bound
 
     async def stop(self, grace_s: float) -> None:
-        """Take no new connection and no new request, let answers go out for *grace_s* at most, then close.
+        """Stop accepting connections and requests, wait up to *grace_s* for responses, then close all connections.
 
-        A second call with less grace ends the first one's waiting.
+        A second call with a shorter grace period ends the wait of the first.
         """
-        while self._doors:
-            self._doors.pop().close()
+        while self._acceptors:
+            self._acceptors.pop().close()
         self._handshakes.close()
         if self._sweeper is not None:
             self._sweeper.cancel()
@@ -126,15 +126,15 @@ class Server:
             connection.close()
 
     def drop(self, users: Collection[str]) -> None:
-        """Close the connections of those who are no users any more."""
+        """Close the connections of users who were deleted."""
         for connection in list(self._connections) if users else ():
             if connection.by_password and connection.session.principal.name in users:
                 self._close(connection, "its user was removed")
 
-    # What connections ask of their host.
+    # The ConnectionHost protocol.
 
     def no_room(self) -> None:
-        """Those who only keep a buffer for the next request give it back."""
+        """Reclaim the buffers that idle connections keep for their next request."""
         now_s = self.loop.time()
         if now_s - self._trimmed_s >= _TRIM_EVERY_S:
             self._trimmed_s = now_s
@@ -143,14 +143,14 @@ class Server:
                     connection.trim()
 
     def room_left(self) -> None:
-        """Those who wait are let in, once in a turn, however much has become free."""
-        if self.room.waiting and not self._letting_in:
-            self._letting_in = True
-            self.loop.call_soon(self._let_in)
+        """Schedule the admission of waiting connections, at most once per event loop iteration."""
+        if self.room.waiting and not self._admission_scheduled:
+            self._admission_scheduled = True
+            self.loop.call_soon(self._admit_waiters)
 
     def bad_request(self, connection: Connection, error: BadFrame) -> None:
         self.counters.bad_requests += 1
-        self._refusals.say(logging.WARNING, "bad request, connection closed", peer=connection.peer, why=str(error))
+        self._rejections.say(logging.WARNING, "bad request, connection closed", peer=connection.peer, why=str(error))
 
     def closed(self, connection: Connection) -> None:
         self._connections.pop(connection, None)
@@ -160,44 +160,44 @@ class Server:
         if self._emptied is not None and not self._connections:
             self._emptied.set()
 
-    def _let_in(self) -> None:
-        self._letting_in = False
+    def _admit_waiters(self) -> None:
+        self._admission_scheduled = False
         for connection in self.room.next():
             connection.resume_reading()
 
-    def _welcome(self, sock: socket.socket, host: str, port: int, entrance: Entrance) -> None:
+    def _on_accept(self, sock: socket.socket, host: str, port: int, security: Entrance) -> None:
         self.accepted += 1
         peer = f"{host}:{port}"
         if (limit := self._limit_reached(host)) is not None:
             self.refused += 1
-            self._refusals.say(logging.WARNING, "connection refused, too many", peer=peer, limit=limit)
+            self._rejections.say(logging.WARNING, "connection limit reached", peer=peer, limit=limit)
             sock.close()
             return
         sock.setblocking(False)
-        session = Session(listener=entrance.name, host=host, tls=entrance.tls is not None)
-        if entrance.tls is None:
-            self._connect(Connection, sock, peer, session, entrance.sasl)
+        session = Session(listener=security.name, host=host, tls=security.tls is not None)
+        if security.tls is None:
+            self._connect(Connection, sock, peer, session, security.sasl)
             return
 
         def done(secured: ssl.SSLSocket, principal: Principal) -> None:
-            known = session if entrance.sasl is not None else replace(session, principal=principal)
-            self._connect(TlsConnection, TlsSocket(secured), peer, known, entrance.sasl)
+            tls_session = session if security.sasl is not None else replace(session, principal=principal)
+            self._connect(TlsConnection, TlsSocket(secured), peer, tls_session, security.sasl)
 
-        self._handshakes.begin(sock, entrance.tls, peer, self._clock.monotonic_ms(), done)
+        self._handshakes.begin(sock, security.tls, peer, self._clock.monotonic_ms(), done)
 
     def _limit_reached(self, host: str) -> int | None:
-        """Which limit lets nobody in any more; None: one more from *host* has entered."""
-        if len(self._connections) + len(self._handshakes) >= self._most:
-            return self._most
+        """Return the limit that rejects a connection from *host*, or count the connection and return None."""
+        if len(self._connections) + len(self._handshakes) >= self._max_connections:
+            return self._max_connections
         return None if self._addresses.enter(host) else self._limits.max_connections_per_ip
 
     def _connect(self, kind: type[Connection], sock: Sock, peer: str, session: Session, sasl: SaslSide | None) -> None:
-        most = self._limits.max_frame_bytes
+        max_bytes = self._limits.max_frame_bytes
         if sasl is None:
-            connection = kind(sock, peer, session, self, self._serve, most)
+            connection = kind(sock, peer, session, self, self._serve, max_bytes)
         else:
-            gate = SaslGate(self._serve, sasl, most)
-            connection = kind(sock, peer, session, self, gate, min(sasl.settings.max_receive_bytes, most))
+            gate = SaslGate(self._serve, sasl, max_bytes)
+            connection = kind(sock, peer, session, self, gate, min(sasl.settings.max_receive_bytes, max_bytes))
             connection.admitted = False
         self._connections[connection] = None
         connection.start()
@@ -210,85 +210,85 @@ class Server:
             self.audit.authentication_failed(session, None, why(error), times)
 
     def _sweep(self) -> None:
-        """Close who was silent too long, and whose request comes too slowly while others wait for room."""
+        """Close dead, idle and slow connections, and report slow requests."""
         now_ms = self._clock.monotonic_ms()
-        self._refusals.sum_up()
+        self._rejections.sum_up()
         self._handshakes.sweep(now_ms)
-        self._sweep_some(iter(list(self._connections)), now_ms, _Seen([], {}))
+        self._sweep_batch(iter(list(self._connections)), now_ms, _SweepResult([], {}))
 
-    def _sweep_some(self, left: Iterator[Connection], now_ms: int, seen: "_Seen") -> None:
-        """Some in a turn: ten thousand at once would be felt."""
-        for number, connection in enumerate(left, 1):
+    def _sweep_batch(self, remaining: Iterator[Connection], now_ms: int, result: "_SweepResult") -> None:
+        """Sweep in batches, because ten thousand connections at once would stall the event loop."""
+        for number, connection in enumerate(remaining, 1):
             if connection.open:
-                self._look_at(connection, now_ms)
-            seen.waits.extend(_waits(connection, now_ms))
+                self._check_connection(connection, now_ms)
+            result.waits.extend(_waits(connection, now_ms))
             if connection.open and (held_bytes := connection.outgoing.held_bytes):
-                seen.unsent[connection] = held_bytes
+                result.unsent[connection] = held_bytes
             if number == SWEPT_A_TURN:
-                self._sweeper = self.loop.call_later(0, self._sweep_some, left, now_ms, seen)
+                self._sweeper = self.loop.call_later(0, self._sweep_batch, remaining, now_ms, result)
                 return
-        self._waits.look(seen.waits)
-        self._bound(seen.unsent)
+        self._waits.look(result.waits)
+        self._limit_unsent(result.unsent)
         self._sweeper = self.loop.call_later(SWEEP_S, self._sweep)
 
-    def _bound(self, unsent: dict[Connection, int]) -> None:
-        """Answers that nobody takes may have as much memory as requests have; who holds most of it goes first."""
+    def _limit_unsent(self, unsent: dict[Connection, int]) -> None:
+        """Limit unsent responses to the size of the request memory pool, closing the largest holders first."""
         over_bytes = sum(unsent.values()) - self.room.bound_bytes
-        for connection in sorted(unsent, key=lambda one: -unsent[one]) if over_bytes > 0 else ():
+        for connection in sorted(unsent, key=lambda other: -unsent[other]) if over_bytes > 0 else ():
             if over_bytes > 0 and connection.open:
-                self._close(connection, "answers that are not taken need too much memory")
+                self._close(connection, "unread responses use too much memory")
                 over_bytes -= unsent[connection]
 
-    def _look_at(self, connection: Connection, now_ms: int) -> None:
+    def _check_connection(self, connection: Connection, now_ms: int) -> None:
         swept = connection.swept
         if swept.active_ms is None or connection.moved_bytes != swept.moved_bytes or connection.waiting:
             swept.active_ms, swept.moved_bytes = now_ms, connection.moved_bytes
         if swept.since_ms is None:
             swept.since_ms = now_ms
-        silent_ms = now_ms - swept.active_ms
+        idle_for_ms = now_ms - swept.active_ms
         if connection.peer_left():
-            self._close(connection, "the peer has left")
+            self._close(connection, "the peer has disconnected")
         elif not connection.admitted and now_ms - swept.since_ms > UNKNOWN_MS:
             self._close(connection, f"not authenticated in {UNKNOWN_MS // 1000} s")
-        elif silent_ms > self._limits.idle_ms:
-            self._close(connection, "an answer was not taken" if connection.busy else "idle")
+        elif idle_for_ms > self._limits.idle_ms:
+            self._close(connection, "the client did not read its response" if connection.busy else "idle")
         elif connection.busy or connection.incoming.frames.pending_bytes == 0:
             swept.begun_ms = None
-            if silent_ms > SWEEP_S * 1000:
+            if idle_for_ms > SWEEP_S * 1000:
                 connection.trim()
-        elif self._dawdles(connection, now_ms):
-            self._close(connection, "a request came too slowly")
+        elif self._is_too_slow(connection, now_ms):
+            self._close(connection, "a request arrived too slowly")
 
-    def _dawdles(self, connection: Connection, now_ms: int) -> bool:
-        """A request must come at some speed: soon when it takes room for which others wait, within idle_ms always."""
+    def _is_too_slow(self, connection: Connection, now_ms: int) -> bool:
+        """Check the receive rate of a partial request: over STALLED_MS if it holds contended memory, else idle_ms."""
         swept = connection.swept
         if swept.begun_ms is not None:
-            for_ms = now_ms - swept.begun_ms
-            in_the_way = self.room.waiting and self.room.holds(connection)
-            if for_ms < (STALLED_MS if in_the_way else self._limits.idle_ms):
+            elapsed_ms = now_ms - swept.begun_ms
+            contended = self.room.waiting and self.room.holds(connection)
+            if elapsed_ms < (STALLED_MS if contended else self._limits.idle_ms):
                 return False
-            came_bytes = connection.incoming.received_bytes - swept.begun_bytes
+            window_bytes = connection.incoming.received_bytes - swept.begun_bytes
             held_back = self.room.waits(connection) and connection.incoming.unread_bytes > 0
-            if came_bytes * 1000 < SLOWEST_BYTES_S * for_ms and not held_back:
+            if window_bytes * 1000 < SLOWEST_BYTES_S * elapsed_ms and not held_back:
                 return True
         swept.begun_ms, swept.begun_bytes = now_ms, connection.incoming.received_bytes
         return False
 
-    def _close(self, connection: Connection, why: str) -> None:
-        self._refusals.say(logging.INFO, "connection closed", peer=connection.peer, why=why)
+    def _close(self, connection: Connection, reason: str) -> None:
+        self._rejections.say(logging.INFO, "connection closed", peer=connection.peer, why=reason)
         connection.close()
 
 
-class _Seen(NamedTuple):
-    """What one sweep has found."""
+class _SweepResult(NamedTuple):
+    """The findings of one sweep."""
 
     waits: list[Wait]
     unsent: dict[Connection, int]
-    """Bytes of answers that their clients have not taken yet."""
+    """The bytes of responses that each client has not read yet."""
 
 
 def _waits(connection: Connection, now_ms: int) -> Iterator[Wait]:
-    """Its request in work, if there is one."""
+    """Yield the connection's request in progress, if any."""
     swept, work = connection.swept, connection.work
     if swept.work is not work:
         swept.work, swept.work_ms = work, now_ms

@@ -1,8 +1,7 @@
-"""Which copy of a partition counts when a stop came in the middle of a move, decided before anything is served.
+"""Decides at startup which copy of a partition is authoritative after an interrupted move between data directories.
 
-The registry's row of the move decides (moves.py writes it): until `swapped` the source has all, from then on the
-target, as soon as its copy has the partition's name. What does not count is dropped. A copy whose rival lies in a
-directory that is offline now is not served either: it may be the old one.
+The move's registry row decides. The source is authoritative until `swapped` is set and the target's copy has been
+renamed; the other copy is deleted. A copy is not served if the other is in an offline directory, as it may be stale.
 """
 
 import logging
@@ -19,67 +18,66 @@ log = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class Settled:
-    """What the moves that were under way leave to do."""
+    """What remains to be done about the interrupted moves."""
 
     again: list[tuple[PartitionId, Home]] = field(default_factory=list)
-    """Moves to begin anew: (partition, target)."""
+    """The partition and target of each move to restart."""
     hidden: dict[PartitionId, Home] = field(default_factory=dict)
-    """Partitions that must not be served, though a copy is there: their home is this one, which is offline."""
+    """Partitions that must not be served although a copy exists, each with its authoritative, offline directory."""
 
 
-def settle_moves(registry: Registry, homes: Homes) -> Settled:
-    """Raises OSError."""
-    settled = Settled()
+def settle_moves(registry: Registry, data_dirs: Homes) -> Settled:
+    """Raise OSError."""
+    recovery = Settled()
     for row in registry.moves():
-        source, target = homes.by_id(row.source), homes.by_id(row.target)
+        source, target = data_dirs.by_id(row.source), data_dirs.by_id(row.target)
         if source is None or target is None:
-            log.warning("a move of a directory that is not there any more is forgotten", extra={"move": str(row)})
+            log.warning("dropping a move whose data directory is no longer configured", extra={"move": str(row)})
             registry.end_move(row.part)
         else:
-            _settle(registry, row, source, target, settled)
-    return settled
+            _recover_move(registry, row, source, target, recovery)
+    return recovery
 
 
-def _settle(registry: Registry, row: MoveRow, source: Home, target: Home, settled: Settled) -> None:
-    there, here = _find(source, row.part), _find(target, row.part)
-    log.info("a move was under way", extra={"partition": row.folder, "from": source.path, "to": target.path})
+def _recover_move(registry: Registry, row: MoveRow, source: Home, target: Home, recovery: Settled) -> None:
+    in_source, in_target = _find(source, row.part), _find(target, row.part)
+    log.info("recovering a move", extra={"partition": row.folder, "from": source.path, "to": target.path})
     both_online = source.online and target.online
-    if row.swapped and (here is not None or not target.online):
-        _only(target, source, there, row, settled)
-    elif source.online and there is None and here is not None:
-        log.warning("the source of a move is gone, its copy takes its place", extra={"partition": here})
+    if row.swapped and (in_target is not None or not target.online):
+        _keep_only(target, source, in_source, row, recovery)
+    elif source.online and in_source is None and in_target is not None:
+        log.warning("the source of a move is missing; using the target copy", extra={"partition": in_target})
     else:
-        _only(source, target, here, row, settled)
+        _keep_only(source, target, in_target, row, recovery)
         if both_online and target.directory is not None:
             target.directory.discard(_name(row), row.folder)
-            if there is not None:
-                settled.again.append((row.part, target))
+            if in_source is not None:
+                recovery.again.append((row.part, target))
     if both_online:
         registry.end_move(row.part)
 
 
-def _only(counts: Home, other: Home, copy: TopicPartition | None, row: MoveRow, settled: Settled) -> None:
-    """What is in *counts* is the partition: the *copy* in *other* is dropped, and while *counts* is away none is served
-    and none is made anew."""
-    if not counts.online:
-        settled.hidden[row.part] = counts
+def _keep_only(authoritative: Home, other: Home, copy: TopicPartition | None, row: MoveRow, recovery: Settled) -> None:
+    """Delete the *copy* in *other*. If the authoritative directory is offline, mark the partition offline instead."""
+    if not authoritative.online:
+        recovery.hidden[row.part] = authoritative
     elif copy is not None:
         _drop(other, copy)
 
 
-def _find(home: Home, part: PartitionId) -> TopicPartition | None:
-    if home.directory is None or not home.online:
+def _find(data_dir: Home, part: PartitionId) -> TopicPartition | None:
+    if data_dir.directory is None or not data_dir.online:
         return None
-    for name, found in home.directory.logs.items():
+    for name, found in data_dir.directory.logs.items():
         if name.partition == part.partition and found.topic_id == part.topic_id:
             return name
     return None
 
 
-def _drop(home: Home, name: TopicPartition | None) -> None:
-    if name is not None and home.directory is not None:
-        log.warning("the copy of a move that does not count is dropped", extra={"partition": name, "in": home.path})
-        home.directory.remove(name)
+def _drop(data_dir: Home, name: TopicPartition | None) -> None:
+    if name is not None and data_dir.directory is not None:
+        log.warning("deleting the stale copy of a move", extra={"partition": name, "in": data_dir.path})
+        data_dir.directory.remove(name)
 
 
 def _name(row: MoveRow) -> TopicPartition:
@@ -88,13 +86,14 @@ def _name(row: MoveRow) -> TopicPartition:
     return TopicPartition(found.topic, found.partition)
 
 
-def refuse_doubles(homes: Homes) -> None:
-    """Raises StartRefused, with both places, when a partition lies in two directories: which counts is not known."""
+def refuse_doubles(data_dirs: Homes) -> None:
+    """Raise StartRefused if a partition exists in two data directories, because either copy could be the valid one."""
     found: dict[TopicPartition, Home] = {}
-    for home in homes:
-        for name in home.directory.logs if home.directory is not None and home.online else ():
+    for data_dir in data_dirs:
+        for name in data_dir.directory.logs if data_dir.directory is not None and data_dir.online else ():
             if name in found:
                 raise StartRefused(
-                    f"{name} is in {found[name].path} and in {home.path}; move the one that is out of date away"
+                    f"{name} is in {found[name].path} and in {data_dir.path}; move the outdated copy out of its data "
+                    "directory"
                 )
-            found[name] = home
+            found[name] = data_dir

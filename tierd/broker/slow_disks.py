@@ -1,6 +1,6 @@
-"""Producers to a disk with little room are slowed, as quotas slow them: the fuller it is, the longer each pause.
+"""Throttles producers, as a quota does, when a data directory is low on space. The fuller it is, the longer the delay.
 
-So the bucket, or who looks after the disk, has more time before Produce is refused. Loop thread only.
+This gives uploads, or the operator, more time before Produce is rejected. Event loop thread only.
 """
 
 from collections.abc import Callable
@@ -14,11 +14,11 @@ from tierd.storage.reserve import is_scarce
 
 MOST_MS: Final = 1000
 LEAST_MS: Final = 20
-_LOOK_MS: Final = 1000
+_POLL_MS: Final = 1000
 
 
 def pause_ms(free_bytes: int, limit_bytes: int, reserve_bytes: int) -> int:
-    """After one request: from LEAST_MS at *limit_bytes* of free room to MOST_MS at the reserve."""
+    """Return the delay per request: from MIN_DELAY_MS at *limit_bytes* of free space to MAX_DELAY_MS at the reserve."""
     if free_bytes <= reserve_bytes or limit_bytes <= reserve_bytes:
         return MOST_MS
     share = (limit_bytes - free_bytes) / (limit_bytes - reserve_bytes)
@@ -26,57 +26,57 @@ def pause_ms(free_bytes: int, limit_bytes: int, reserve_bytes: int) -> int:
 
 
 @dataclass(slots=True)
-class _Seen:
-    looked_ms: int
+class _Sample:
+    polled_ms: int
     scarce: bool
     pause_ms: int
 
 
 class SlowDisks:
-    """Each data directory for itself."""
+    """Computes the delay for each data directory separately."""
 
-    def __init__(self, homes: Homes, clock: Clock, limit_bytes: int | None, reserve_bytes: int) -> None:
-        self._homes = homes
+    def __init__(self, data_dirs: Homes, clock: Clock, limit_bytes: int | None, reserve_bytes: int) -> None:
+        self._data_dirs = data_dirs
         self._clock = clock
         self._reserve_bytes = reserve_bytes
-        self._seen: dict[Home, _Seen] = {}
+        self._samples: dict[Home, _Sample] = {}
         self._due_ms = 0
         self.limit(limit_bytes)
 
     def limit(self, limit_bytes: int | None) -> None:
-        """From now on this much free room is enough; None: nobody is slowed."""
+        """Set the free space below which producers are throttled. None disables throttling."""
         self._limit_bytes = limit_bytes or 0
         self.on = self._limit_bytes > 0
-        self._seen.clear()
+        self._samples.clear()
 
     def appended(self, then: Callable[[Partition], None]) -> Callable[[Partition], None]:
-        """*then*, and the pause of the disk is due for the request that the append belongs to."""
+        """Return a callback that charges the directory's delay to the current request, and then calls *then*."""
 
-        def tell(partition: Partition) -> None:
+        def on_append(partition: Partition) -> None:
             if self.on:
-                self._due_ms = max(self._due_ms, self.pause_of(self._homes.of(partition.log)))
+                self._due_ms = max(self._due_ms, self.pause_of(self._data_dirs.of(partition.log)))
             then(partition)
 
-        return tell
+        return on_append
 
     def due_ms(self) -> int:
-        """The longest pause since the last call."""
+        """Return and reset the longest delay that was charged since the last call."""
         due_ms, self._due_ms = self._due_ms, 0
         return due_ms
 
-    def pause_of(self, home: Home) -> int:
-        """0 while there is room; looked at once a second at most."""
-        seen, now_ms = self._seen.get(home), self._clock.monotonic_ms()
-        if seen is None or now_ms >= seen.looked_ms + _LOOK_MS:
-            seen = self._seen[home] = self._look(home, now_ms, before=seen is not None and seen.scarce)
-        return seen.pause_ms
+    def pause_of(self, data_dir: Home) -> int:
+        """Return the directory's delay, or 0 if it has enough space. Free space is polled at most once a second."""
+        sample, now_ms = self._samples.get(data_dir), self._clock.monotonic_ms()
+        if sample is None or now_ms >= sample.polled_ms + _POLL_MS:
+            sample = self._samples[data_dir] = self._poll(data_dir, now_ms, before=sample is not None and sample.scarce)
+        return sample.pause_ms
 
-    def _look(self, home: Home, now_ms: int, *, before: bool) -> _Seen:
-        space = home.space()
+    def _poll(self, data_dir: Home, now_ms: int, *, before: bool) -> _Sample:
+        space = data_dir.space()
         if space is None or not is_scarce(space[1], self._limit_bytes, before=before):
-            return _Seen(now_ms, False, 0)
-        return _Seen(now_ms, True, pause_ms(space[1], self._limit_bytes, self._reserve_bytes))
+            return _Sample(now_ms, False, 0)
+        return _Sample(now_ms, True, pause_ms(space[1], self._limit_bytes, self._reserve_bytes))
 
     def slowed(self) -> list[Home]:
-        """Directories whose producers are slowed now."""
-        return [home for home in self._homes if self.on and self.pause_of(home)]
+        """Return the directories whose producers are being throttled."""
+        return [data_dir for data_dir in self._data_dirs if self.on and self.pause_of(data_dir)]

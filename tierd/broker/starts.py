@@ -1,6 +1,6 @@
-"""Log starts move: durable first, in a thread, then what lies below them goes, on the loop.
+"""Advances log start offsets: writes the checkpoint in a thread, then deletes the segments below them.
 
-One move at a time in a data directory, which takes as many partitions along as the caller has: they share the fsyncs.
+Each data directory runs one update at a time. The partitions of an update share its fsyncs.
 """
 
 import asyncio
@@ -18,86 +18,88 @@ Failed = dict[Partition, DiskFull | OSError]
 
 
 class Starts:
-    """Loop thread only. What has begun goes on when its caller is cancelled."""
+    """Event loop thread only. An update continues if its caller is cancelled."""
 
-    def __init__(self, homes: Homes) -> None:
-        self._homes = homes
+    def __init__(self, data_dirs: Homes) -> None:
+        self._data_dirs = data_dirs
         self._locks: dict[LogDirectory, asyncio.Lock] = defaultdict(asyncio.Lock)
-        self._ongoing = Ongoing()
+        self._tasks = Ongoing()
 
     async def move(self, targets: Targets) -> Failed:
-        """Move log starts up to *targets*, and make log starts durable that are there already; what failed, and why.
+        """Durably advance the log start offsets to *targets*, or persist those already there. Return the failures.
 
-        Nothing happens to partitions that are deleted or go offline meanwhile: look at that when this returns.
+        Partitions that are deleted or go offline meanwhile are skipped, so the caller must check for that.
         """
-        return await self._ongoing.whole(self._move({p: min(to, p.log.log_end) for p, to in targets.items()}))
+        return await self._tasks.whole(self._move({p: min(to, p.log.log_end) for p, to in targets.items()}))
 
     async def settle(self) -> None:
-        """Wait for what is under way."""
-        await self._ongoing.settle()
+        """Wait for the updates in progress."""
+        await self._tasks.settle()
 
     async def _move(self, targets: Targets) -> Failed:
         failed: Failed = {}
-        left = dict(targets)
-        while left:
+        remaining = dict(targets)
+        while remaining:
             parts: dict[LogDirectory, dict[Partition, int]] = defaultdict(dict)
-            for partition, to in left.items():
+            for partition, to in remaining.items():
                 directory = self._directory(partition)
                 if directory is not None:
                     parts[directory][partition] = to
             await asyncio.gather(*(self._move_in(directory, rows, failed) for directory, rows in parts.items()))
-            # Those whose log has gone to another directory meanwhile are left.
-            left = {
+            # Retry the partitions that have moved to another data directory meanwhile.
+            remaining = {
                 partition: to
                 for rows in parts.values()
                 for partition, to in rows.items()
-                if partition not in failed and self._to_do(partition, to)
+                if partition not in failed and self._needs_update(partition, to)
             }
         return failed
 
     def _directory(self, partition: Partition) -> LogDirectory | None:
-        """Where its log lies; None when nobody gets at it any more."""
+        """Return the partition's data directory, or None if it is deleted or offline."""
         if partition.deleted or partition.offline:
             return None
-        return self._homes.of(partition.log).directory
+        return self._data_dirs.of(partition.log).directory
 
-    def _to_do(self, partition: Partition, to: int) -> bool:
+    def _needs_update(self, partition: Partition, to: int) -> bool:
         directory = self._directory(partition)
         start = partition.log.log_start
         return directory is not None and (to > start or not directory.starts.lists(partition.name, start))
 
     async def _move_in(self, directory: LogDirectory, targets: Targets, failed: Failed) -> None:
         async with self._locks[directory]:
-            going = {
+            updates = {
                 partition: max(to, partition.log.log_start)
                 for partition, to in targets.items()
-                if self._directory(partition) is directory and self._to_do(partition, to)
+                if self._directory(partition) is directory and self._needs_update(partition, to)
             }
-            if not going:
+            if not updates:
                 return
-            memories = [job for partition, to in going.items() if (job := partition.log.memory_below(to)) is not None]
-            move = directory.starts.move({partition.name: to for partition, to in going.items()})
+            snapshot_jobs = [
+                job for partition, to in updates.items() if (job := partition.log.memory_below(to)) is not None
+            ]
+            move = directory.starts.move({partition.name: to for partition, to in updates.items()})
             durable = False
             try:
-                for job in (*memories, move.run):
+                for job in (*snapshot_jobs, move.run):
                     await asyncio.to_thread(job)
                 durable = True
             except (DiskFull, OSError) as error:
-                failed |= dict.fromkeys(going, error)
+                failed |= dict.fromkeys(updates, error)
                 return
             finally:
                 move.ended(durable=durable)
-            jobs = await self._drop(directory, going, failed)
-            for partition, found in zip(jobs, await _side_by_side(jobs.values()), strict=True):
-                if found is not None and not partition.deleted:
-                    failed[partition] = found
+            jobs = await self._drop(directory, updates, failed)
+            for partition, job_error in zip(jobs, await _run_concurrently(jobs.values()), strict=True):
+                if job_error is not None and not partition.deleted:
+                    failed[partition] = job_error
 
     async def _drop(
-        self, directory: LogDirectory, going: Targets, failed: Failed
+        self, directory: LogDirectory, updates: Targets, failed: Failed
     ) -> dict[Partition, Callable[[], None]]:
-        """What is below goes, a partition in a turn; what is still to be written."""
+        """Drop the segments below the new offsets, yielding after each partition. Return the remaining disk work."""
         jobs = {}
-        for partition, to in going.items():
+        for partition, to in updates.items():
             if self._directory(partition) is directory and to > partition.log.log_start:
                 try:
                     jobs[partition] = partition.log.start_moved(to)
@@ -108,7 +110,7 @@ class Starts:
         return jobs
 
 
-async def _side_by_side(jobs: Iterable[Callable[[], None]]) -> list[DiskFull | OSError | None]:
+async def _run_concurrently(jobs: Iterable[Callable[[], None]]) -> list[DiskFull | OSError | None]:
     async def run(job: Callable[[], None]) -> DiskFull | OSError | None:
         try:
             await asyncio.to_thread(job)

@@ -1,4 +1,4 @@
-"""The rows of `tierd status` while it runs: both tiers of every partition, joined."""
+"""Builds the document of `tierd status` from the local and the remote state of every partition."""
 
 import asyncio
 from collections.abc import Mapping
@@ -18,31 +18,31 @@ from tierd.storage.followed import FollowedLog
 
 NO_BUCKET = Waiting("untiered", "tierd runs without a bucket")
 NOT_TIERED = Waiting("untiered", "remote.storage.enable is false")
-INTERNAL = Waiting("internal", "Kafka's own topics stay on the disk")
-UNKNOWN = Waiting("unknown", "the tierer does not answer")
+INTERNAL = Waiting("internal", "Kafka's internal topics are not tiered")
+UNKNOWN = Waiting("unknown", "the tierer is not responding")
 TIERER_WAIT_S = 5.0
-"""So long the tierer's half of the rows is waited for: status and metrics are needed just when it hangs."""
+"""Timeout for the tierer's part of the status. Status and metrics matter most when the tierer hangs."""
 
 
 async def status(partitions: Partitions, tier: RemoteTier | None) -> dict[str, object]:
-    """As the JSON of `tierd status --json`: offsets exclusive at the end, None = unknown."""
-    known: dict[PartitionId, RemoteStatus] = {}
+    """Return the JSON of `tierd status --json`. End offsets are exclusive, and None means unknown."""
+    remote_statuses: dict[PartitionId, RemoteStatus] = {}
     if tier is not None:
         try:
             async with asyncio.timeout(TIERER_WAIT_S):
-                known = await tier.status()
+                remote_statuses = await tier.status()
         except (RemoteUnavailable, TimeoutError):
-            known = {}
+            remote_statuses = {}
     claim = None if tier is None else tier.claim
-    here = sorted((*partitions, *partitions.read_only), key=lambda partition: partition.name)
-    rows = [_row(partitions, partition, known.get(partition.id), tier is not None) for partition in here]
-    rows += _offline_rows(partitions, known, has_tier=tier is not None)
+    served = sorted((*partitions, *partitions.read_only), key=lambda partition: partition.name)
+    rows = [_row(partitions, partition, remote_statuses.get(partition.id), tier is not None) for partition in served]
+    rows += _offline_rows(partitions, remote_statuses, has_tier=tier is not None)
     return {
         "version": __version__,
         "running": True,
         "epoch": partitions.epoch,
         "claim": None if claim is None else str(claim.state),
-        "directories": [_directory(partitions, home) for home in partitions.homes],
+        "directories": [_directory(partitions, data_dir) for data_dir in partitions.homes],
         "set_aside": sum(directory.set_aside.count for directory in partitions.directories),
         "unidentified": [str(path) for directory in partitions.directories for path in directory.unidentified.values()],
         "problems": [problem.row() for problem in problems(partitions)],
@@ -50,48 +50,48 @@ async def status(partitions: Partitions, tier: RemoteTier | None) -> dict[str, o
     }
 
 
-def _directory(partitions: Partitions, home: Home) -> dict[str, object]:
-    here = [partition for partition in partitions if partitions.homes.of(partition.log) is home]
-    away = [part for part, why in partitions.outages if why.home is home]
-    space = home.space()
+def _directory(partitions: Partitions, data_dir: Home) -> dict[str, object]:
+    online = [partition for partition in partitions if partitions.homes.of(partition.log) is data_dir]
+    offline = [part for part, outage in partitions.outages if outage.home is data_dir]
+    space = data_dir.space()
     return {
-        "path": str(home.path),
-        "id": home.id,
-        "state": "online" if home.online else "offline",
-        "reason": home.reason,
+        "path": str(data_dir.path),
+        "id": data_dir.id,
+        "state": "online" if data_dir.online else "offline",
+        "reason": data_dir.reason,
         "free_bytes": None if space is None else space[1],
-        "partitions": len(here) + len(away),
+        "partitions": len(online) + len(offline),
     }
 
 
 def _offline_rows(
-    partitions: Partitions, known: Mapping[PartitionId, RemoteStatus], *, has_tier: bool
+    partitions: Partitions, remote_statuses: Mapping[PartitionId, RemoteStatus], *, has_tier: bool
 ) -> list[dict[str, object]]:
-    """As far as they are known: offsets of the moment when the directory failed, None when this start never saw it."""
+    """Offsets are those at the time of the failure, or None if the directory was already offline at startup."""
     rows = []
     for topic in partitions.topics():
-        for number, away in topic.offline.items():
-            tierer = known.get(PartitionId(topic.id, number))
+        for number, outage in topic.offline.items():
+            tierer = remote_statuses.get(PartitionId(topic.id, number))
             remote = None if tierer is None else tierer.remote
-            logged = away.log
+            local_log = outage.log
             rows.append(
                 PartitionStatus(
                     topic=topic.name,
                     topic_id=str(topic.id),
                     partition=number,
-                    directory=None if away.home is None else str(away.home.path),
-                    offline=away.reason,
-                    log_start=None if logged is None else logged.log_start,
-                    local_start=None if logged is None else logged.local_start,
+                    directory=None if outage.home is None else str(outage.home.path),
+                    offline=outage.reason,
+                    log_start=None if local_log is None else local_log.log_start,
+                    local_start=None if local_log is None else local_log.local_start,
                     copied_to=None if remote is None else remote.copied_to,
-                    last_stable=None if logged is None else logged.last_stable,
-                    log_end=None if logged is None else logged.log_end,
-                    open_transaction=None if logged is None else logged.pinned_by,
-                    gaps=[] if logged is None else [list(gap) for gap in logged.gaps],
-                    local_bytes=None if logged is None else logged.size_bytes,
+                    last_stable=None if local_log is None else local_log.last_stable,
+                    log_end=None if local_log is None else local_log.log_end,
+                    open_transaction=None if local_log is None else local_log.pinned_by,
+                    gaps=[] if local_log is None else [list(gap) for gap in local_log.gaps],
+                    local_bytes=None if local_log is None else local_log.size_bytes,
                     remote_bytes=_remote_bytes(remote, has_tier),
                     oldest_uncopied_ms=None if tierer is None else tierer.oldest_uncopied_ms,
-                    waiting={"reason": "offline", "detail": away.reason},
+                    waiting={"reason": "offline", "detail": outage.reason},
                 ).row()
             )
     return rows
@@ -100,22 +100,22 @@ def _offline_rows(
 def _row(
     partitions: Partitions, partition: Partition, tierer: RemoteStatus | None, has_tier: bool
 ) -> dict[str, object]:
-    logged = partition.log
+    local_log = partition.log
     remote = tierer.remote if tierer is not None else partition.remote
     waiting = _waiting(partition, tierer, has_tier)
     return PartitionStatus(
         topic=partition.name.topic,
         topic_id=str(partition.id.topic_id) if partition.has_id else None,
         partition=partition.name.partition,
-        directory=None if partition.archived else str(partitions.homes.of(logged).path),
-        log_start=logged.log_start,
-        local_start=logged.local_start,
+        directory=None if partition.archived else str(partitions.homes.of(local_log).path),
+        log_start=local_log.log_start,
+        local_start=local_log.local_start,
         copied_to=None if remote is None else remote.copied_to,
-        last_stable=logged.last_stable,
-        log_end=logged.log_end,
-        open_transaction=logged.pinned_by,
+        last_stable=local_log.last_stable,
+        log_end=local_log.log_end,
+        open_transaction=local_log.pinned_by,
         gaps=[list(gap) for gap in _gaps(partition)],
-        local_bytes=None if isinstance(logged, FollowedLog) else logged.size_bytes,  # Kafka's: not looked at
+        local_bytes=None if isinstance(local_log, FollowedLog) else local_log.size_bytes,  # Unknown in watch mode.
         remote_bytes=_remote_bytes(remote, has_tier and partition.tiered),
         unpublished_log_start=partition.unpublished_start,
         oldest_uncopied_ms=None if tierer is None else tierer.oldest_uncopied_ms,
@@ -125,21 +125,21 @@ def _row(
 
 
 def _gaps(partition: Partition) -> tuple[tuple[int, int], ...]:
-    """Offsets [start, stop) that are lost; of an archive those that the bucket does not have."""
+    """Return the lost [start, stop) ranges; in archive and watch mode, those missing from the bucket."""
     if partition.archived and partition.remote is not None:
         return partition.remote.lost
     return partition.log.gaps
 
 
 def _compaction(partition: Partition) -> dict[str, object] | None:
-    """Of a compacted partition: what is clean, how much of what may be cleaned is not, and why it could not be."""
+    """Return the compaction progress of a compacted partition, and its last error."""
     if partition.archived or not partition.log.settings.compacted:
         return None
     state = partition.log.compaction
     try:
         dirty = state.dirty(partition.copied_to)
     except (CorruptFile, OSError):
-        ratio = dirty_bytes = None  # the cleaner says what is wrong when it comes to it
+        ratio = dirty_bytes = None  # The cleaner reports the error when it reaches this partition.
     else:
         ratio, dirty_bytes = (0.0, 0) if dirty is None else (round(dirty.ratio, 4), dirty.dirty_bytes)
     return {
@@ -153,27 +153,27 @@ def _compaction(partition: Partition) -> dict[str, object] | None:
 
 
 def _remote_bytes(remote: RemotePartition | None, tiered: bool) -> int | None:
-    """Of a tiered partition that the tierer has said nothing about it is not known; any other has nothing there."""
+    """Without remote state, the size is unknown for a tiered partition and 0 for any other."""
     if remote is not None:
         return remote.size_bytes
     return None if tiered else 0
 
 
 def _waiting(partition: Partition, tierer: RemoteStatus | None, has_tier: bool) -> Waiting | None:
-    if partition.archived:  # beside a Kafka broker some are copied from here
+    if partition.archived:  # In watch mode, this process uploads some of them.
         return None if tierer is None else tierer.waiting
     return local_waiting(partition, has_tier=has_tier) or (UNKNOWN if tierer is None else tierer.waiting)
 
 
 def local_waiting(partition: Partition, *, has_tier: bool) -> Waiting | None:
-    """Why nothing of the partition is copied, as far as that has nothing to do with the bucket."""
+    """Return the local reason why the partition is not uploaded, if there is one."""
     if partition.log.read_only is not None:
         return Waiting("read-only", partition.log.read_only)
     return None if has_tier and partition.tiered else untiered(partition.name.topic, has_tier=has_tier)
 
 
 def untiered(topic: str, *, has_tier: bool) -> Waiting:
-    """Why nothing of a topic goes to a bucket."""
+    """Return the reason why an untiered topic is not uploaded."""
     if topic in LOCAL_ONLY_TOPICS:
         return INTERNAL
     return NOT_TIERED if has_tier else NO_BUCKET

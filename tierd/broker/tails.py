@@ -1,6 +1,7 @@
-"""Which partitions of others are read at their live end: only of these the ends have to be known at once.
+"""Serves topics in watch mode: joins the bucket's segments and the Kafka broker's local files into one log.
 
-Loop thread only.
+Topics are identified by id, so a topic that Kafka deleted and recreated is a different one. The name belongs to the
+topic that Kafka has now. Event loop thread only.
 """
 
 import asyncio
@@ -11,39 +12,40 @@ from tierd.base.ids import PartitionId
 from tierd.broker.partition import Partition
 
 LINGER_S: Final = 2.0
-"""A reader comes again within this, if it reads on."""
+"""An active consumer fetches again within this time."""
 
 
 class Tails:
-    """`read` is told of each read at an end; *tell* gets all of them whenever they are others than before."""
+    """Tracks the partitions that are being read at their end. Only their end offsets must be kept current."""
 
     def __init__(self) -> None:
-        self.tell: Callable[[tuple[PartitionId, ...]], None] = _nobody
+        self.tell: Callable[[tuple[PartitionId, ...]], None] = lambda _: None
+        """Called with all such partitions whenever the set changes."""
         self._read_s: dict[Partition, float] = {}
         self._timer: asyncio.TimerHandle | None = None
 
     def read(self, partition: Partition) -> None:
         loop = asyncio.get_running_loop()
-        anew = partition not in self._read_s
+        is_new = partition not in self._read_s
         self._read_s[partition] = loop.time()
-        if anew:
-            self._tell()
+        if is_new:
+            self._notify()
         if self._timer is None:
-            self._timer = loop.call_later(LINGER_S, self._look)
+            self._timer = loop.call_later(LINGER_S, self._expire)
 
-    def _look(self) -> None:
+    def _expire(self) -> None:
         loop = asyncio.get_running_loop()
-        late_s = loop.time() - LINGER_S
-        left = [one for one, read_s in self._read_s.items() if read_s <= late_s and (one.deleted or not one.awaited)]
-        for partition in left:
+        cutoff_s = loop.time() - LINGER_S
+        expired = [
+            candidate
+            for candidate, read_s in self._read_s.items()
+            if read_s <= cutoff_s and (candidate.deleted or not candidate.awaited)
+        ]
+        for partition in expired:
             del self._read_s[partition]
-        if left:
-            self._tell()
-        self._timer = loop.call_later(LINGER_S, self._look) if self._read_s else None
+        if expired:
+            self._notify()
+        self._timer = loop.call_later(LINGER_S, self._expire) if self._read_s else None
 
-    def _tell(self) -> None:
+    def _notify(self) -> None:
         self.tell(tuple(partition.id for partition in self._read_s))
-
-
-def _nobody(parts: tuple[PartitionId, ...]) -> None:
-    """Nobody listens yet."""

@@ -1,4 +1,4 @@
-"""CreateTopics and DeleteTopics on the wire."""
+"""Handlers for CreateTopics, DeleteTopics and CreatePartitions."""
 
 import asyncio
 import logging
@@ -23,7 +23,7 @@ _STATIC = 4
 
 
 class CreateTopics:
-    """The handler of the CreateTopics API."""
+    """Creates topics. The replication factor is always 1."""
 
     def __init__(self, topics: Topics, partitions: Partitions, *, node_id: int, default_partitions: int) -> None:
         self._topics = topics
@@ -32,50 +32,54 @@ class CreateTopics:
         self._default_partitions = default_partitions
 
     async def __call__(self, header: RequestHeader, request: Any) -> dict[str, object]:
-        times = Counter(topic.name for topic in request.topics)
+        name_counts = Counter(topic.name for topic in request.topics)
         rows = []
-        for asked in {topic.name: topic for topic in request.topics}.values():
-            name = asked.name
-            await asyncio.sleep(0)  # Others' turn: each takes its time.
+        for requested in {topic.name: topic for topic in request.topics}.values():
+            name = requested.name
+            await asyncio.sleep(0)  # Yield, because each topic takes a while.
             try:
-                if times[name] > 1:
+                if name_counts[name] > 1:
                     raise TopicRefused(ErrorCode.INVALID_REQUEST, f"Duplicate topic name: {name}")
-                rows.append(await self._one(asked, request.validate_only))
+                rows.append(await self._create(requested, request.validate_only))
             except TopicRefused as error:
-                rows.append(_failed(name, error.code, error.message))
+                rows.append(_create_error_row(name, error.code, error.message))
             except (DiskFull, OSError) as error:
-                log.error("topic not created", extra={"topic": name, "why": str(error)})
-                rows.append(_failed(name, ErrorCode.KAFKA_STORAGE_ERROR, str(error)))
+                log.error("cannot create topic", extra={"topic": name, "why": str(error)})
+                rows.append(_create_error_row(name, ErrorCode.KAFKA_STORAGE_ERROR, str(error)))
         return {"topics": rows}
 
-    async def _one(self, asked: Any, validate_only: bool) -> dict[str, object]:
-        partitions = self._count(asked)
-        config = _config(asked)
+    async def _create(self, requested: Any, validate_only: bool) -> dict[str, object]:
+        partitions = self._partition_count(requested)
+        config = _config(requested)
         if validate_only:
-            checked = self._topics.check(asked.name, partitions, config)
-            await self._topics.check_archivable(asked.name)
-            return self._done(asked.name, None, partitions, checked)
-        topic = await self._topics.create(asked.name, partitions, config)
-        return self._done(topic.name, topic.id, partitions, topic.row.config)
+            checked = self._topics.check(requested.name, partitions, config)
+            await self._topics.check_archivable(requested.name)
+            return self._created_row(requested.name, None, partitions, checked)
+        topic = await self._topics.create(requested.name, partitions, config)
+        return self._created_row(topic.name, topic.id, partitions, topic.row.config)
 
-    def _count(self, asked: Any) -> int:
-        assigned = {row.partition_index: row.broker_ids for row in asked.assignments}
-        if assigned and (asked.num_partitions != -1 or asked.replication_factor != -1):
+    def _partition_count(self, requested: Any) -> int:
+        assigned = {row.partition_index: row.broker_ids for row in requested.assignments}
+        if assigned and (requested.num_partitions != -1 or requested.replication_factor != -1):
             raise TopicRefused(
                 ErrorCode.INVALID_REQUEST,
                 "With a manual assignment, partitions and replication factor must both be -1.",
             )
-        if sorted(assigned) != list(range(len(assigned))) or len(assigned) != len(asked.assignments):
+        if sorted(assigned) != list(range(len(assigned))) or len(assigned) != len(requested.assignments):
             raise TopicRefused(ErrorCode.INVALID_REPLICA_ASSIGNMENT, "Partitions must be numbered from 0 without gaps.")
-        if (why := replicas_problem(asked.replication_factor, list(assigned.values()), self._node_id)) is not None:
+        if (
+            reason := replicas_problem(requested.replication_factor, list(assigned.values()), self._node_id)
+        ) is not None:
             code = ErrorCode.INVALID_REPLICA_ASSIGNMENT if assigned else ErrorCode.INVALID_REPLICATION_FACTOR
-            raise TopicRefused(code, why)
+            raise TopicRefused(code, reason)
         if assigned:
             return len(assigned)
-        return self._default_partitions if asked.num_partitions == -1 else int(asked.num_partitions)
+        return self._default_partitions if requested.num_partitions == -1 else int(requested.num_partitions)
 
-    def _done(self, name: str, topic_id: Uuid | None, partitions: int, config: Mapping[str, str]) -> dict[str, object]:
-        shown = [
+    def _created_row(
+        self, name: str, topic_id: Uuid | None, partitions: int, config: Mapping[str, str]
+    ) -> dict[str, object]:
+        configs = [
             {
                 "name": setting.name,
                 "value": setting.text,
@@ -92,7 +96,7 @@ class CreateTopics:
             "error_message": None,
             "num_partitions": partitions,
             "replication_factor": 1,
-            "configs": shown,
+            "configs": configs,
         }
 
 
@@ -100,46 +104,48 @@ _BOTH = "You may not specify both topic name and topic id."
 
 
 class DeleteTopics:
-    """The handler of the DeleteTopics API."""
+    """Deletes topics by name or by id."""
 
     def __init__(
         self, topics: Topics, partitions: Partitions, *, deleted: Callable[[str, Uuid], Awaitable[object]]
     ) -> None:
-        """*deleted*: told of every topic that went (groups forget their offsets in it)."""
+        """*deleted* is called for every deleted topic, so that groups can drop their offsets for it."""
         self._topics = topics
         self._partitions = partitions
-        self._tell = deleted
+        self._on_deleted = deleted
 
     async def __call__(self, header: RequestHeader, request: Any) -> dict[str, object]:
         rows = []
-        for name, topic_id in _wanted(request):
-            if (name is None) is (topic_id is None):  # rights are asked for by one of them, the other would be deleted
-                why = "Neither topic name nor id were specified." if name is None else _BOTH
-                rows.append(_deleted(name, topic_id, ErrorCode.INVALID_REQUEST, why))
+        for name, topic_id in _requested_topics(request):
+            if (name is None) is (topic_id is None):  # With both, one could be authorized and the other deleted.
+                reason = "Neither topic name nor id were specified." if name is None else _BOTH
+                rows.append(_delete_row(name, topic_id, ErrorCode.INVALID_REQUEST, reason))
                 continue
             topic = self._find(name, topic_id)
             if topic is None:
                 code = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION if topic_id is None else ErrorCode.UNKNOWN_TOPIC_ID
-                rows.append(_deleted(name, topic_id, code, "This server does not host this topic."))
+                rows.append(_delete_row(name, topic_id, code, "This server does not host this topic."))
                 continue
             try:
                 await self._topics.delete(topic)
             except TopicRefused as error:
-                rows.append(_deleted(topic.name, UUID(bytes=topic.id.raw), error.code, error.message))
+                rows.append(_delete_row(topic.name, UUID(bytes=topic.id.raw), error.code, error.message))
             except (DiskFull, OSError) as error:
-                log.error("topic not deleted", extra={"topic": topic.name, "why": str(error)})
-                rows.append(_deleted(topic.name, topic_id, ErrorCode.KAFKA_STORAGE_ERROR, str(error)))
+                log.error("cannot delete topic", extra={"topic": topic.name, "why": str(error)})
+                rows.append(_delete_row(topic.name, topic_id, ErrorCode.KAFKA_STORAGE_ERROR, str(error)))
             else:
-                rows.append(_deleted(topic.name, UUID(bytes=topic.id.raw), ErrorCode.NONE, None))
-                await self._tell_groups(topic)
+                rows.append(_delete_row(topic.name, UUID(bytes=topic.id.raw), ErrorCode.NONE, None))
+                await self._delete_group_offsets(topic)
         return {"responses": rows}
 
-    async def _tell_groups(self, topic: Topic) -> None:
+    async def _delete_group_offsets(self, topic: Topic) -> None:
         try:
-            await self._tell(topic.name, topic.id)
+            await self._on_deleted(topic.name, topic.id)
         except NotReady as error:
-            # What stays is the offsets of a topic that is gone; the next topic of that name has another id.
-            log.warning("offsets not forgotten", extra={"topic": topic.name, "why": str(error)})
+            # Harmless: the offsets refer to a topic id that is never reused.
+            log.warning(
+                "cannot delete the group offsets of a deleted topic", extra={"topic": topic.name, "why": str(error)}
+            )
 
     def _find(self, name: str | None, topic_id: UUID | None) -> Topic | None:
         if topic_id is not None:
@@ -147,8 +153,8 @@ class DeleteTopics:
         return None if name is None else self._partitions.topic(name)
 
 
-def _wanted(request: Any) -> list[tuple[str | None, UUID | None]]:
-    """(name, None) or (None, id); each once."""
+def _requested_topics(request: Any) -> list[tuple[str | None, UUID | None]]:
+    """Return the distinct (name, id) pairs of the request."""
     if hasattr(request, "topics"):
         wanted = [(topic.name, topic.topic_id) for topic in request.topics]
     else:
@@ -156,14 +162,14 @@ def _wanted(request: Any) -> list[tuple[str | None, UUID | None]]:
     return list(dict.fromkeys(wanted))
 
 
-def _config(asked: Any) -> dict[str, str]:
-    for row in asked.configs:
+def _config(requested: Any) -> dict[str, str]:
+    for row in requested.configs:
         if row.value is None:
             raise TopicRefused(ErrorCode.INVALID_CONFIG, f"Null value not supported for topic configs: {row.name}")
-    return {row.name: row.value for row in asked.configs}
+    return {row.name: row.value for row in requested.configs}
 
 
-def _failed(name: str, code: ErrorCode, message: str) -> dict[str, object]:
+def _create_error_row(name: str, code: ErrorCode, message: str) -> dict[str, object]:
     return {
         "name": name,
         "topic_id": None,
@@ -175,5 +181,5 @@ def _failed(name: str, code: ErrorCode, message: str) -> dict[str, object]:
     }
 
 
-def _deleted(name: str | None, topic_id: UUID | None, code: ErrorCode, message: str | None) -> dict[str, object]:
+def _delete_row(name: str | None, topic_id: UUID | None, code: ErrorCode, message: str | None) -> dict[str, object]:
     return {"name": name, "topic_id": topic_id, "error_code": code, "error_message": message}

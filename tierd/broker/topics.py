@@ -1,4 +1,8 @@
-"""Topics come and go: registry first (durable), then directories, then the bucket is told. Threads do what may wait."""
+"""Creates, deletes, grows and reconfigures topics.
+
+A change is first made durable in the registry, then applied to the directories, and then reported to the tierer.
+Blocking work runs in threads.
+"""
 
 import asyncio
 import logging
@@ -22,13 +26,13 @@ from tierd.wire.errors import ErrorCode
 
 log = logging.getLogger(__name__)
 
-_A_TURN = 64
-"""Partitions made side by side, and then served."""
+_CREATE_BATCH = 64
+"""Partitions that are created concurrently and then served."""
 _NAME_CHECK_S = 10
 
 
 class TopicRefused(TierdError):
-    """A topic cannot be made or deleted; *code* is what the client hears."""
+    """A topic operation was rejected. *code* is the error code for the client."""
 
     def __init__(self, code: ErrorCode, message: str) -> None:
         super().__init__(message)
@@ -37,7 +41,7 @@ class TopicRefused(TierdError):
 
 
 class Topics:
-    """Makes and deletes topics. Loop thread only."""
+    """Event loop thread only."""
 
     def __init__(self, partitions: Partitions, tier: RemoteTier | None, clock: Clock) -> None:
         self._partitions = partitions
@@ -46,17 +50,17 @@ class Topics:
         self._changes = partitions.changes
 
     async def resume(self) -> None:
-        """Tell the bucket's side of every topic and of deletions that it has not yet confirmed."""
+        """At startup, report all topics and all unconfirmed deletions to the tierer."""
         registry = self._partitions.registry
         for topic in self._partitions.topics():
-            self._tell(topic)
+            self._report(topic)
         for row in await self._changes.in_thread(registry.deleted):
-            await self._tell_deleted(row)
+            await self._report_deleted(row)
 
     def check(self, name: str, partitions: int, config: Mapping[str, str]) -> dict[str, str]:
-        """Whether the topic may be made; give its settings in Kafka's form. Raises TopicRefused."""
-        if (why := problem(name)) is not None:
-            raise TopicRefused(ErrorCode.INVALID_TOPIC_EXCEPTION, why)
+        """Validate a new topic and return its normalized config. Raise TopicError."""
+        if (reason := problem(name)) is not None:
+            raise TopicRefused(ErrorCode.INVALID_TOPIC_EXCEPTION, reason)
         if self._partitions.topic(name) is not None:
             raise TopicRefused(ErrorCode.TOPIC_ALREADY_EXISTS, f"Topic '{name}' already exists.")
         key = collision_key(name)
@@ -75,7 +79,7 @@ class Topics:
             raise TopicRefused(ErrorCode.INVALID_CONFIG, str(error)) from error
 
     async def check_archivable(self, name: str) -> None:
-        """Raise TopicRefused if the name is too long for the object store's keys.
+        """Raise TopicError if the name is too long for the object store's keys.
 
         If the store cannot be asked, the name is allowed; a later failure to archive the topic is reported in status.
         """
@@ -83,18 +87,18 @@ class Topics:
             return
         try:
             async with asyncio.timeout(_NAME_CHECK_S):
-                why = await self._tier.check_topic_name(name)
+                reason = await self._tier.check_topic_name(name)
         except (TierdError, TimeoutError) as error:
-            facts = {"topic": name, "error": str(error) or "timed out"}
-            log.warning("cannot check whether the object store accepts a long topic name", extra=facts)
+            fields = {"topic": name, "error": str(error) or "timed out"}
+            log.warning("cannot check whether the object store accepts a long topic name", extra=fields)
             return
-        if why is not None:
-            message = f"Topic name is invalid: it has {len(name)} characters, but {why}"
-            log.warning("topic not created: %s", why, extra={"topic": name})
+        if reason is not None:
+            message = f"Topic name is invalid: it has {len(name)} characters, but {reason}"
+            log.warning("topic not created: %s", reason, extra={"topic": name})
             raise TopicRefused(ErrorCode.INVALID_TOPIC_EXCEPTION, message)
 
     async def create(self, name: str, partitions: int, config: Mapping[str, str]) -> Topic:
-        """Make the topic. Raises TopicRefused, DiskFull or OSError; then nothing of it stays."""
+        """Create the topic. Raise TopicError, DiskFull or OSError, leaving nothing behind."""
         if self._partitions.topic(name) is None:
             await self.check_archivable(name)
         return await self._changes.whole(self._create(name, partitions, config))
@@ -113,29 +117,31 @@ class Topics:
             await self._changes.in_thread(registry.add, row)
             topic = self._partitions.add(row)
             try:
-                await self._make(topic, range(partitions))
+                await self._create_partitions(topic, range(partitions))
             except (DiskFull, OSError):
                 await self._remove(topic)
                 await self._changes.in_thread(registry.mark_deleted, row.id, self._clock.now_ms())
                 await self._changes.in_thread(registry.forget, row.id)
                 raise
-            self._tell(topic)
+            self._report(topic)
             log.info("topic created", extra={"topic": name, "topic_id": str(row.id), "partitions": partitions})
             return topic
 
-    async def _make(self, topic: Topic, numbers: Sequence[int]) -> None:
-        """Raises DiskFull or OSError; those that could be made stay."""
-        registry, homes = self._partitions.registry, self._partitions.homes
-        for at in range(0, len(numbers), _A_TURN):
-            jobs = self._partitions.making(topic, numbers[at : at + _A_TURN])
+    async def _create_partitions(self, topic: Topic, numbers: Sequence[int]) -> None:
+        """Create partitions. Raise DiskFull or OSError, keeping those that were created."""
+        registry, data_dirs = self._partitions.registry, self._partitions.homes
+        for at in range(0, len(numbers), _CREATE_BATCH):
+            jobs = self._partitions.making(topic, numbers[at : at + _CREATE_BATCH])
             done = await asyncio.gather(*(self._changes.in_thread(job.run) for job in jobs), return_exceptions=True)
-            made = [one for one in done if isinstance(one, Log)]
-            failed = [one for one in done if isinstance(one, BaseException)]
-            places = {PartitionId(topic.id, one.name.partition): homes.of(one).id or "" for one in made}
+            created = [result for result in done if isinstance(result, Log)]
+            failed = [result for result in done if isinstance(result, BaseException)]
+            placements = {
+                PartitionId(topic.id, result.name.partition): data_dirs.of(result).id or "" for result in created
+            }
             try:
-                await self._changes.in_thread(registry.place, places)
+                await self._changes.in_thread(registry.place, placements)
             finally:
-                self._partitions.made(topic, made, self._tier)
+                self._partitions.made(topic, created, self._tier)
             if self._partitions.topic(topic.name) is not topic:
                 await self._remove(topic)
                 raise TopicRefused(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"Topic '{topic.name}' was deleted meanwhile.")
@@ -143,15 +149,15 @@ class Topics:
                 raise failed[0]
 
     async def _remove(self, topic: Topic) -> None:
-        gone = await self._changes.in_thread(self._partitions.withdraw(topic).run)
-        await self._changes.in_thread(self._partitions.registry.unplace, gone)
+        removed = await self._changes.in_thread(self._partitions.withdraw(topic).run)
+        await self._changes.in_thread(self._partitions.registry.unplace, removed)
 
     async def close(self) -> None:
-        """Finish what is under way."""
+        """Wait for the changes in progress."""
         await self._changes.close()
 
     async def ensure(self, name: str, partitions: int, config: Mapping[str, str] | None = None) -> Topic:
-        """The topic, made when it is not there. Raises as `create`."""
+        """Return the topic, creating it if necessary. Raise the errors of `create`."""
         known = self._partitions.topic(name)
         if known is not None and known.whole:
             return known
@@ -164,27 +170,27 @@ class Topics:
             raise
 
     async def delete(self, topic: Topic) -> None:
-        """Delete it; a topic that is deleted already stays so. Raises TopicRefused for Kafka's own topics."""
+        """Delete the topic. Raise TopicError if it is internal, read-only or already deleted."""
         if is_internal(topic.name):
-            raise TopicRefused(ErrorCode.INVALID_REQUEST, f"{topic.name} is the broker's own and cannot be deleted")
-        _refuse_read_only(topic)
+            raise TopicRefused(ErrorCode.INVALID_REQUEST, f"{topic.name} is an internal topic and cannot be deleted")
+        _check_writable(topic)
         await self._changes.whole(self._delete(topic))
 
     async def _delete(self, topic: Topic) -> None:
         registry = self._partitions.registry
         async with self._changes.turn:
             if self._partitions.topic(topic.name) is not topic:
-                raise TopicRefused(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"Topic '{topic.name}' is deleted already.")
+                raise TopicRefused(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"Topic '{topic.name}' is already deleted.")
             now_ms = self._clock.now_ms()
             await self._changes.in_thread(registry.mark_deleted, topic.id, now_ms)
             await self._remove(topic)
             for row in await self._changes.in_thread(registry.deleted):
                 if row.id == topic.id:
-                    await self._tell_deleted(row)
+                    await self._report_deleted(row)
             log.info("topic deleted", extra={"topic": topic.name, "topic_id": str(topic.id)})
 
     async def grow(self, name: str, partitions: int, *, check_only: bool = False) -> None:
-        """Give the topic more partitions. Raises TopicRefused, DiskFull or OSError; made ones stay then."""
+        """Raise the partition count. Raise TopicError, DiskFull or OSError, keeping the partitions created so far."""
         await self._changes.whole(self._grow(name, partitions, check_only))
 
     async def _grow(self, name: str, partitions: int, check_only: bool) -> None:
@@ -192,45 +198,48 @@ class Topics:
             topic = self._partitions.topic(name)
             if topic is None:
                 raise TopicRefused(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"The topic '{name}' does not exist.")
-            _refuse_read_only(topic)
-            have, numbers = topic.row.partitions, [*_not_made(topic), *range(topic.row.partitions, partitions)]
-            if (why := _growth_problem(topic, partitions)) is not None:
-                raise TopicRefused(ErrorCode.INVALID_PARTITIONS, why)
+            _check_writable(topic)
+            old_count, numbers = (
+                topic.row.partitions,
+                [*_missing_partitions(topic), *range(topic.row.partitions, partitions)],
+            )
+            if (reason := _growth_problem(topic, partitions)) is not None:
+                raise TopicRefused(ErrorCode.INVALID_PARTITIONS, reason)
             if check_only:
                 return
-            # The registry first: a start after a crash makes the partitions that are missing.
+            # Update the registry first: after a crash, startup creates the missing partitions.
             await self._changes.in_thread(self._partitions.registry.set_partitions, topic.id, partitions)
             topic.row = replace(topic.row, partitions=partitions)
-            await self._make(topic, numbers)
-            self._tell(topic)
-            log.info("partitions added", extra={"topic": name, "partitions": partitions, "before": have})
+            await self._create_partitions(topic, numbers)
+            self._report(topic)
+            log.info("partitions added", extra={"topic": name, "partitions": partitions, "before": old_count})
 
     async def reconfigure(self, topic: Topic, config: Mapping[str, str], *, check_only: bool = False) -> None:
-        """Make *config* all that a client has set for the topic. Raises TopicRefused, DiskFull, OSError."""
+        """Replace all config overrides of the topic. Raise TopicError, DiskFull or OSError."""
         await self._changes.whole(self._reconfigure(topic, config, check_only))
 
     async def _reconfigure(self, topic: Topic, config: Mapping[str, str], check_only: bool) -> None:
         async with self._changes.turn:
             if self._partitions.topic(topic.name) is not topic:
                 raise TopicRefused(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"Topic '{topic.name}' was deleted.")
-            _refuse_read_only(topic)
+            _check_writable(topic)
             defaults = self._partitions.defaults
             try:
                 checked = defaults.check(topic.name, config, adopted=topic.row.adopted)
             except TopicConfigError as error:
                 raise TopicRefused(ErrorCode.INVALID_CONFIG, str(error)) from error
-            self._refuse_untiering(topic, checked)
+            self._check_tiering_kept(topic, checked)
             if check_only:
                 return
             await self._changes.in_thread(self._partitions.registry.set_config, topic.id, checked)
             self._partitions.configure(topic, checked, self._tier)
-            self._tell(topic)
+            self._report(topic)
             log.info("settings changed", extra={"topic": topic.name, "config": checked})
 
-    def _refuse_untiering(self, topic: Topic, config: Mapping[str, str]) -> None:
+    def _check_tiering_kept(self, topic: Topic, config: Mapping[str, str]) -> None:
         """Disabling tiering would make the records that are only in the bucket unreadable."""
-        now = self._partitions.defaults.resolve(topic.name, config, adopted=topic.row.adopted)
-        if topic.settings.remote_storage_enable and not now.remote_storage_enable:
+        new_settings = self._partitions.defaults.resolve(topic.name, config, adopted=topic.row.adopted)
+        if topic.settings.remote_storage_enable and not new_settings.remote_storage_enable:
             raise TopicRefused(
                 ErrorCode.INVALID_CONFIG,
                 "Invalid value false for configuration remote.storage.enable: tiering cannot be disabled on a tiered "
@@ -238,13 +247,13 @@ class Topics:
                 "unreadable. Set remote.log.copy.disable=true to stop uploads, or delete the topic.",
             )
 
-    def _tell(self, topic: Topic) -> None:
+    def _report(self, topic: Topic) -> None:
         if self._tier is not None and not topic.internal and not topic.read_only:
             row = topic.row
             self._tier.topic_changed(row.name, row.id, row.partitions, dict(row.config), row.created_ms)
 
-    async def _tell_deleted(self, row: TopicRow) -> None:
-        """With a bucket the id stays until the tombstone is there (`LocalTier.tombstone_written`)."""
+    async def _report_deleted(self, row: TopicRow) -> None:
+        """With a bucket, the registry keeps the id until the tierer calls `tombstone_written`."""
         if self._tier is None:
             await self._changes.in_thread(self._partitions.registry.forget, row.id)
         else:
@@ -252,39 +261,39 @@ class Topics:
             self._tier.topic_deleted(row.name, row.id, row.partitions, row.deleted_ms)
 
 
-def _refuse_read_only(topic: Topic) -> None:
+def _check_writable(topic: Topic) -> None:
     if topic.read_only:
-        raise TopicRefused(ErrorCode.POLICY_VIOLATION, f"topic {topic.name} is read-only: nobody knows its id")
+        raise TopicRefused(ErrorCode.POLICY_VIOLATION, f"topic {topic.name} is read-only because it has no topic id")
 
 
-def _not_made(topic: Topic) -> list[int]:
-    """Numbers of partitions that a disk had no room for when the topic grew: asked again they are made, and at the next
-    start. What an adopted topic lacks may lie elsewhere."""
-    there = () if topic.row.adopted else range(topic.row.partitions)
-    return [number for number in there if number not in topic.partitions and number not in topic.offline]
+def _missing_partitions(topic: Topic) -> list[int]:
+    """Return the partitions that an earlier request failed to create; a retry or the next startup creates them. Those
+    that an adopted topic lacks are excluded, because they may be on another broker."""
+    expected = () if topic.row.adopted else range(topic.row.partitions)
+    return [number for number in expected if number not in topic.partitions and number not in topic.offline]
 
 
 def _growth_problem(topic: Topic, partitions: int) -> str | None:
     if topic.internal:
-        return f"{topic.name} is the broker's own: its partitions are counted once and for all."
-    if partitions < topic.row.partitions or (partitions == topic.row.partitions and not _not_made(topic)):
-        verb = "already has" if partitions == topic.row.partitions else "currently has"
-        return f"The topic {topic.name} {verb} {topic.row.partitions} partition(s); it can only get more."
+        return f"{topic.name} is an internal topic; its partition count cannot be changed."
+    if partitions < topic.row.partitions or (partitions == topic.row.partitions and not _missing_partitions(topic)):
+        phrase = "already has" if partitions == topic.row.partitions else "currently has"
+        return f"The topic {topic.name} {phrase} {topic.row.partitions} partition(s); the count can only be increased."
     if partitions > MAX_PARTITIONS:
         return f"Number of partitions must be 1 to {MAX_PARTITIONS}, got {partitions}."
     return None
 
 
 def _new_id() -> Uuid:
-    """Random; none that begins with '-' in its text form (it would look like an option to tools), as Kafka does."""
+    """Return a random id. As in Kafka, it never starts with '-', which tools would take for an option."""
     while True:
-        made = Uuid(os.urandom(ID_BYTES))
-        if not str(made).startswith("-"):
-            return made
+        topic_id = Uuid(os.urandom(ID_BYTES))
+        if not str(topic_id).startswith("-"):
+            return topic_id
 
 
 def replicas_problem(factor: int, assignments: Sequence[Sequence[int]], node_id: int) -> str | None:
-    """Why a single node cannot place the replicas as asked, or None. A factor of -1 leaves it to us."""
+    """Return why a single node cannot hold the requested replicas, or None. A factor of -1 means the default."""
     if not assignments and factor not in (-1, 1):
         return f"Replication factor: {factor} larger than available brokers: 1."
     if any(list(replicas) != [node_id] for replicas in assignments):

@@ -1,30 +1,30 @@
-"""Turns on an asyncio loop: a long row is gone through without keeping everybody else waiting."""
+"""asyncio helpers: background tasks that outlive their caller, and long loops that yield to other work."""
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable, Sequence
 from typing import Any, TypeVar
 
-_Thing = TypeVar("_Thing")
+_Item = TypeVar("_Item")
 
 
-async def in_turns(things: Iterable[_Thing], a_turn: int) -> AsyncIterator[_Thing]:
-    """Each of *things*; after every *a_turn* of them the loop serves others, before the next one is taken.
+async def in_turns(items: Iterable[_Item], batch_size: int) -> AsyncIterator[_Item]:
+    """Iterate over *items*, yielding to the event loop after every *batch_size* of them.
 
-    What others do in a turn may concern things still to come: each is looked at when it comes, not before. *things*
-    must bear that: no dict or set that others change.
+    Other tasks run in between, so check each item's state when it is reached, and do not pass a dict or set that they
+    may change.
     """
-    for number, thing in enumerate(things, 1):
-        yield thing
-        if number % a_turn == 0:
+    for number, item in enumerate(items, 1):
+        yield item
+        if number % batch_size == 0:
             await asyncio.sleep(0)
 
 
 async def until(deadline: float, tasks: "Sequence[asyncio.Task[Any]]") -> None:
-    """Wait until all *tasks* are done or the loop's clock reaches *deadline*; without tasks, until then."""
-    left = deadline - asyncio.get_running_loop().time()
+    """Wait until all *tasks* are done or the loop's clock reaches *deadline*. Without tasks, sleep until then."""
+    remaining_s = deadline - asyncio.get_running_loop().time()
     if not tasks:
-        await asyncio.sleep(max(left, 0))
-    elif left > 0:
-        await asyncio.wait(tasks, timeout=left)
+        await asyncio.sleep(max(remaining_s, 0))
+    elif remaining_s > 0:
+        await asyncio.wait(tasks, timeout=remaining_s)
     else:
         await asyncio.sleep(0)

@@ -1,7 +1,7 @@
-"""Requests that wait longer than anybody expects: which, for how long, and where in the broker they stand.
+"""Logs requests that take unexpectedly long, with the place in the broker where they are waiting.
 
-A wait may be right (a disk that takes its time, a batch with very many records) and is never cut short here; but nobody
-is to look at a client without an answer and a log without a word. Fetches and group members wait for others, by design.
+The wait may be legitimate (a slow disk, a batch with very many records) and is never cut short, but a hanging client
+should always have an explanation in the log. Fetch, JoinGroup and SyncGroup wait by design and are ignored.
 """
 
 import logging
@@ -13,48 +13,47 @@ from tierd.wire.api import ApiKey
 log = logging.getLogger(__name__)
 
 LONG_S: Final = 10.0
-"""Said then, and whenever the longest of its kind has waited twice as long."""
-_FOR_OTHERS: Final = frozenset({int(ApiKey.FETCH), int(ApiKey.JOIN_GROUP), int(ApiKey.SYNC_GROUP)})
-_STEPS: Final = 8
+"""Logged after this time, and again whenever the longest wait at the same place has doubled."""
+_BLOCKING_APIS: Final = frozenset({int(ApiKey.FETCH), int(ApiKey.JOIN_GROUP), int(ApiKey.SYNC_GROUP)})
+_MAX_CHAIN_LENGTH: Final = 8
 
 
 class Wait(NamedTuple):
-    """One request that is in work."""
+    """A request in progress."""
 
     api_key: int | None
-    """None: of a client that is not authenticated yet."""
+    """None if the client has not authenticated yet."""
     for_s: float
     work: object
-    """The coroutine that answers it."""
 
 
 class Waits:
-    """What was said already. Loop thread only."""
+    """Remembers when each kind of wait is due to be logged again. Event loop thread only."""
 
     def __init__(self) -> None:
         self._next_s: dict[tuple[str, str], float] = {}
 
-    def look(self, waits: Iterable[Wait]) -> None:
-        """*waits*: all that are in work now. One line for all that stand at the same place."""
+    def look(self, requests: Iterable[Wait]) -> None:
+        """Take all requests in progress, and log one line for each API and place with slow requests."""
         found: dict[tuple[str, str], list[float]] = {}
-        for wait in waits:
-            if wait.for_s >= LONG_S and wait.api_key not in _FOR_OTHERS:
-                name = "?" if wait.api_key is None else ApiKey(wait.api_key).name
-                found.setdefault((name, stands_at(wait.work)), []).append(wait.for_s)
+        for request in requests:
+            if request.for_s >= LONG_S and request.api_key not in _BLOCKING_APIS:
+                name = "?" if request.api_key is None else ApiKey(request.api_key).name
+                found.setdefault((name, stands_at(request.work)), []).append(request.for_s)
         self._next_s = {kind: self._next_s.get(kind, 0.0) for kind in found}
         for kind, seconds in found.items():
             longest_s = max(seconds)
             if longest_s >= self._next_s[kind]:
                 self._next_s[kind] = 2 * longest_s
-                facts = {"api": kind[0], "requests": len(seconds), "longest_s": round(longest_s), "at": kind[1]}
-                log.warning("requests are not answered yet", extra=facts)
+                fields = {"api": kind[0], "requests": len(seconds), "longest_s": round(longest_s), "at": kind[1]}
+                log.warning("requests are slow to complete", extra=fields)
 
 
-def stands_at(work: object) -> str:
-    """The functions that a coroutine has come to, outermost first: `Produce._ask_first, ProduceGate.ask`."""
+def stands_at(coroutine: object) -> str:
+    """Return the names of the coroutines that *coroutine* is awaiting, outermost first and starting with itself."""
     names: list[str] = []
-    step: Any = work
-    while step is not None and len(names) < _STEPS:
+    step: Any = coroutine
+    while step is not None and len(names) < _MAX_CHAIN_LENGTH:
         if (code := getattr(step, "cr_code", None)) is not None:
             names.append(code.co_qualname)
         step = getattr(step, "cr_await", None)

@@ -121,7 +121,7 @@ def test_illegal_steps_change_nothing(catalog: Catalog) -> None:
     row = segment(0)
     catalog.finished(row)
     catalog.deleting(row)
-    with pytest.raises(IllegalTransition, match="DELETE_STARTED cannot become COPY_FINISHED"):
+    with pytest.raises(IllegalTransition, match="from DELETE_STARTED to COPY_FINISHED"):
         catalog.finished(row)
     assert [one.state for one in catalog.segments(PART)] == [CopyState.DELETE_STARTED]
     catalog.deleted(row)

@@ -97,7 +97,7 @@ def test_what_is_damaged_is_said_and_copied_again(tmp_path: Path, caplog: pytest
         raw[-1] ^= 1
         bench.store.put(row.remote.log_key, bytes(raw), crc32c=crc.crc32c(raw))
         await bench.tierer.check.tick()
-        assert "are damaged in the bucket" in caplog.text
+        assert "are corrupt in the bucket" in caplog.text
         note = bench.tierer.check.note()
         assert note is not None
         assert "damaged" in note

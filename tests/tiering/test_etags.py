@@ -113,7 +113,7 @@ def test_other_valid_batches_of_the_same_size_are_rejected(tmp_path, recorded):
             bench.catalog.finished(replace(row, remote=replace(segment, log_etag="")))
         original = bench.store.get(segment.log_key)
         upload_again(bench.store, segment.log_key, with_other_records(original))
-        with pytest.raises(CorruptFile, match="another object is in its place: it has CRC-32C"):
+        with pytest.raises(CorruptFile, match="the object has been replaced: it has CRC-32C"):
             await read_segment(bench, bench.catalog, segment)
         upload_again(bench.store, segment.log_key, original)
         assert await read_segment(bench, bench.catalog, segment) == original
@@ -152,7 +152,7 @@ def test_rebuild_reports_new_etags_and_does_not_trust_them(tmp_path):
         catalog = Catalog.open(new)
         try:
             assert await read_segment(bench, catalog, intact) == bench.store.get(intact.log_key)
-            with pytest.raises(CorruptFile, match="another object"):
+            with pytest.raises(CorruptFile, match="has been replaced"):
                 await read_segment(bench, catalog, replaced)
         finally:
             catalog.close()
@@ -172,7 +172,7 @@ def test_archive_mode_checks_the_content_of_a_rewritten_object(tmp_path):
             upload_again(bench.store, replaced.log_key, with_other_records(bench.store.get(replaced.log_key)))
             survey.look()
             assert await read_segment(bench, catalog, intact) == bench.store.get(intact.log_key)
-            with pytest.raises(CorruptFile, match="another object"):
+            with pytest.raises(CorruptFile, match="has been replaced"):
                 await read_segment(bench, catalog, replaced)
         finally:
             catalog.close()

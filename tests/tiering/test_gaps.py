@@ -53,10 +53,10 @@ def test_only_what_is_lost_can_be_accepted_and_all_of_it() -> None:
     assert chosen(missing, None, None, "t-0") == missing
     assert chosen(missing, 10, 30, "t-0") == missing[1:]
     assert chosen(missing, 0, 5, "t-0") == missing[:1]
-    for start, stop, why in ((0, 6, "offsets 5 to 5 are not lost"), (5, 10, "nothing is known"), (12, 20, "together")):
+    for start, stop, why in ((0, 6, "offsets 5 to 5 are not lost"), (5, 10, "no offsets"), (12, 20, "one gap")):
         with pytest.raises(Usage, match=why):
             chosen(missing, start, stop, "t-0")
-    with pytest.raises(Usage, match="nothing is known to be lost there"):
+    with pytest.raises(Usage, match="no offsets in this range are known to be lost"):
         chosen([], None, None, "t-0")
 
 
@@ -146,7 +146,7 @@ def test_readers_go_on_behind_what_is_accepted_and_behind_nothing_else(tmp_path:
                 found.release()
             other = bench.catalog.segments(view.id, CopyState.COPY_FINISHED)[0]
             bench.catalog.deleting(other)
-            with pytest.raises(CorruptFile, match="no segment in the bucket has offsets"):
+            with pytest.raises(CorruptFile, match="before this segment are missing from the bucket"):
                 await read(other.remote.base)
         finally:
             await reader.close()
@@ -257,7 +257,7 @@ def test_what_the_disk_has_cannot_be_accepted(tmp_path: Path) -> None:
         bench.store.delete([lost.log_key])
         bench.tierer.copying.wake = lambda part: None  # type: ignore[method-assign]
         await bench.tierer.verbs.evict(no_report)
-        with pytest.raises(Usage, match="copied again"):
+        with pytest.raises(Usage, match="uploaded again"):
             await bench.tierer.gaps.accept(view.name.topic, 0, None, None, who="a", why="w", dry=False)
 
     drive(tmp_path, work)

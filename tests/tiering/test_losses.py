@@ -83,7 +83,7 @@ def test_what_is_left_of_a_copy_does_not_go_for_a_local_segment_that_has_lost_so
         await bench.copy()
         await bench.tierer.retention.deleting.tick()
         assert len(bench.store.get(lost.stem + ".log")) == lost.size_bytes
-        assert "no such whole local segment" in result.left[0].waiting.detail
+        assert "no intact local segment" in result.left[0].waiting.detail
 
     drive(tmp_path, work)
 

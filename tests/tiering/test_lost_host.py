@@ -100,7 +100,7 @@ def test_from_an_owner_that_may_be_alive_it_is_taken_on_purpose_only(tmp_path: P
 
 def test_one_that_was_cut_off_does_not_take_it_again_from_somebody_else(tmp_path: Path) -> None:
     async def work(tmp_path: Path, store: MemoryStore, clock: FakeClock, view: PartitionView) -> None:
-        with pytest.raises(StartRefused, match="a recovery from it has begun here"):
+        with pytest.raises(StartRefused, match="a recovery from it is unfinished"):
             await recovered(tmp_path, store, clock, recover=False)
 
     behind_a_lost_host(tmp_path, work)
@@ -134,7 +134,7 @@ def test_a_bucket_that_is_away_gives_no_start(tmp_path: Path) -> None:
             await asyncio.sleep(0)
             clock.advance(10)
         try:
-            with pytest.raises(RemoteUnavailable, match="cannot be taken over now"):
+            with pytest.raises(RemoteUnavailable, match="cannot take over .* unreachable"):
                 opening.result()
         finally:
             await bench.close()

@@ -89,7 +89,7 @@ def test_a_committed_segment_that_is_not_in_the_catalog_stays() -> None:
 @pytest.mark.parametrize("listed", [(LOG, INDEXES), (INDEXES, MANIFEST)])
 def test_what_is_left_of_an_accepted_loss_stays_and_says_so(listed: tuple[ObjectKind, ...]) -> None:
     (one,) = found(objects(*listed), Holdings(accepted=[(40, 60)]))
-    assert (one.kind, one.why) == (Kind.UNEXPLAINED, "left of a segment whose loss was accepted")
+    assert (one.kind, one.why) == (Kind.UNEXPLAINED, "remains of a segment in an accepted gap")
     (one,) = found(objects(*listed), Holdings(accepted=[(51, 60)]))
     assert (one.kind, "accepted" in one.why) == (Kind.UNEXPLAINED, False)
 

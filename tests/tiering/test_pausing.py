@@ -35,7 +35,10 @@ def test_a_pause_holds_all_copies_and_outlasts_a_restart(tmp_path: Path) -> None
         assert (result.outcome, result.segments) == (Outcome.PINNED, 0)
         (left,) = result.left
         assert left.waiting.reason == "paused"
-        assert left.waiting.detail == "tierd pause holds all copies since 2023-11-14 22:13:20 UTC: the line is needed"
+        assert (
+            left.waiting.detail
+            == "uploads are paused by `tierd pause` since 2023-11-14 22:13:20 UTC: the line is needed"
+        )
         assert again.objects() == set()
         assert (await again.tierer.pause(None, dry=False)).after is None
         assert (await again.copy()).outcome is Outcome.DONE

@@ -67,12 +67,12 @@ def test_a_disk_that_cannot_be_asked_changes_nothing() -> None:
 def test_it_says_what_happens_and_where_the_backlog_lies() -> None:
     room = Room(LIMIT, FakeClock(), {A: 0, B: LIMIT}.__getitem__)
     assert room.note(B, []) is None
-    said = f"{A}: 0.0 MiB are free, less than tierd.disk.evict.bytes: what the bucket has leaves this disk early; "
-    assert room.note(A, []) == said + "no closed segment waits for its copy"
+    said = f"{A}: 0.0 MiB free, below tierd.disk.evict.bytes; evicting uploaded segments early; "
+    assert room.note(A, []) == said + "no closed segment awaits upload"
     segment = SegmentView(base=0, next_base=1, size_bytes=1024 * 1024, largest_timestamp_ms=None, append_ms=0)
     backlog = [("t-0", segment), ("u-1", segment), ("u-1", segment)]
     assert room.note(A, backlog) == (
-        said + "3.0 MiB of 2 partitions wait for their copies, most of it u-1's: 2.0 MiB (tierd why u-1)"
+        said + "3.0 MiB in 2 partitions await upload, the most in u-1: 2.0 MiB (see `tierd why u-1`)"
     )
 
 
@@ -83,7 +83,7 @@ def test_what_is_copied_leaves_early_and_nothing_else(tmp_path: Path) -> None:
         bench.local.views[view.id] = replace(view, recovery_point=middle)
         free = {view.directory.parent: LIMIT}
         bench.tierer.room = room = Room(LIMIT, bench.clock, free.__getitem__)
-        bench.tierer.retention._scarce = room.scarce
+        bench.tierer.retention._is_low_on_space = room.scarce
         await bench.open(who())
         await bench.local.until(
             lambda: (row := bench.local.remotes.get(view.id)) is not None and row.copied_to == middle
@@ -96,7 +96,7 @@ def test_what_is_copied_leaves_early_and_nothing_else(tmp_path: Path) -> None:
         assert bench.local.views[view.id].local_start == middle
         tierer = bench.tierer
         (said,) = sentences(tierer.state, tierer.copying, tierer.room, None)
-        assert "wait for their copies, most of it codec-none-0's" in said
+        assert "await upload, the most in codec-none-0" in said
         bench.local.set(view.id, recovery_point=view.active_base)  # the rest is copied, and goes without a look
         await bench.local.until(lambda: bench.local.views[view.id].local_start == view.active_base)
 

@@ -48,7 +48,7 @@ def test_lost_indexes_cost_no_producer_and_no_start(
         seed = await bench.tierer.seed(view.id)
         assert parse_snapshot(seed.snapshot) == parse_snapshot(whole.snapshot)
         assert parse_epochs(seed.leader_epochs) == parse_epochs(whole.leader_epochs)
-        assert "earlier producers is lost" in caplog.text
+        assert "cannot restore producer state" in caplog.text
 
     with caplog.at_level(logging.ERROR):
         drive(tmp_path, work)

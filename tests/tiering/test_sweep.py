@@ -125,11 +125,11 @@ def test_a_segment_whose_manifest_is_lost_is_never_an_orphan(tmp_path: Path) -> 
         _day(bench)
         (found,) = (await _sweep(bench)).rows
         assert (found.kind, found.gone) == (Kind.UNEXPLAINED, False)
-        assert "the head names it" in found.why
+        assert "listed in the head" in found.why
         bench.store.delete([KEYS.head(view.name.topic, view.id.topic_id, 0)])
         (found,) = (await _sweep(bench)).rows
         assert (found.kind, found.gone) == (Kind.UNEXPLAINED, False)
-        assert "nothing else is known to have its offsets" in found.why
+        assert "possibly the only copy of its offsets" in found.why
 
     drive(tmp_path, work)
 
@@ -170,7 +170,7 @@ def test_a_bucket_that_is_away_and_one_that_refuses(tmp_path: Path, caplog: pyte
         result = await _sweep(bench)
         assert (result.outcome, result.gone) == (Outcome.FAILED, 0)
         assert [row.refused for row in result.rows] == ["AccessDenied: locked"]
-        assert key in caplog.text or "refuses a delete" in caplog.text
+        assert key in caplog.text or "refused a delete" in caplog.text
         bench.store.delete = plain  # type: ignore[method-assign]
         assert (await _sweep(bench)).gone == 1
 

@@ -100,7 +100,7 @@ def test_what_is_damaged_is_said_and_copied_again(tmp_path: Path, caplog: pytest
         assert "are corrupt in the bucket" in caplog.text
         note = bench.tierer.check.note()
         assert note is not None
-        assert "damaged" in note
+        assert "corrupt" in note
         await bench.local.until(lambda: _counting(bench, view, row.remote.base) != row.remote.segment_id)
         bench.clock.advance(WEEK)
         await bench.tierer.publish_head(view.id)

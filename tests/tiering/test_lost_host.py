@@ -134,7 +134,7 @@ def test_a_bucket_that_is_away_gives_no_start(tmp_path: Path) -> None:
             await asyncio.sleep(0)
             clock.advance(10)
         try:
-            with pytest.raises(RemoteUnavailable, match="cannot take over .* unreachable"):
+            with pytest.raises(RemoteUnavailable, match=r"cannot take over .* unreachable"):
                 opening.result()
         finally:
             await bench.close()

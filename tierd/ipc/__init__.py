@@ -1,1 +1,1 @@
-"""Talking to a child process: messages with descriptors over a socket pair, calls, and keeping the child running."""
+"""Communication with child processes: a socket pair that passes file descriptors, typed RPC, and supervision."""

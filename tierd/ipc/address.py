@@ -1,21 +1,21 @@
-"""Addresses of Unix sockets: the kernel takes 108 bytes, paths may be longer."""
+"""Works around the 108-byte limit on the path of a Unix socket."""
 
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-_SHORT_BYTES = 100
+_MAX_DIRECT_BYTES = 100
 
 
 @contextmanager
 def address_of(path: Path) -> Iterator[str]:
-    """What to bind or connect to for *path* while the block runs; a long one goes by its directory's descriptor.
+    """Yield an address for binding or connecting to *path*. It is valid only inside the `with` block.
 
-    Raises OSError when the directory is not there.
+    A long path is addressed through its directory's descriptor. Raises OSError if the directory does not exist.
     """
     directory = os.open(path.parent, os.O_PATH | os.O_DIRECTORY)
     try:
-        yield str(path) if len(os.fsencode(path)) < _SHORT_BYTES else f"/proc/self/fd/{directory}/{path.name}"
+        yield str(path) if len(os.fsencode(path)) < _MAX_DIRECT_BYTES else f"/proc/self/fd/{directory}/{path.name}"
     finally:
         os.close(directory)

@@ -1,7 +1,7 @@
-"""One end of the socket pair between two of our processes: messages with descriptors over SOCK_SEQPACKET.
+"""Message framing over a SOCK_SEQPACKET socket pair, with file descriptor passing. Event loop thread only.
 
-A message is cut into packets of at most PACKET_BYTES; each begins with a byte that says whether more follow.
-Descriptors travel with the first packet. Loop thread only.
+A message is split into packets of at most PACKET_BYTES. The first byte of each packet indicates whether more packets
+follow. File descriptors are sent with the first packet.
 """
 
 import array
@@ -15,19 +15,19 @@ from tierd.base.errors import TierdError
 
 PACKET_BYTES = 64 * 1024
 MAX_FDS = 250
-"""The kernel takes 253 descriptors in one packet."""
+"""The kernel allows 253 file descriptors per packet (SCM_MAX_FD)."""
 _LAST, _MORE = b"\0", b"\1"
 
 OnMessage = Callable[[bytes, list[int]], None]
-"""Body and descriptors; the receiver owns the descriptors."""
+"""Receives the body of a message and its file descriptors, which the receiver must close."""
 
 
 class ChannelClosed(TierdError):
-    """The other process is gone; whatever was asked of it will not be answered."""
+    """The other process has closed its end, so requests will not be answered."""
 
 
 def pair() -> tuple[socket.socket, socket.socket]:
-    """Both ends, not blocking, not inherited."""
+    """Return both ends of a new socket pair. They are non-blocking and not inheritable."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     ours.setblocking(False)
     theirs.setblocking(False)
@@ -35,39 +35,39 @@ def pair() -> tuple[socket.socket, socket.socket]:
 
 
 class Channel:
-    """Give it a non-blocking socket; it owns it from now on. *on_closed* is called once."""
+    """Takes ownership of a non-blocking socket. *on_closed* is called once, when either end closes it."""
 
     def __init__(self, sock: socket.socket, on_message: OnMessage, on_closed: Callable[[], None]) -> None:
         self._sock = sock
         self._on_message = on_message
         self._on_closed = on_closed
         self._loop = asyncio.get_running_loop()
-        self._out: deque[tuple[bytes, Sequence[int]]] = deque()
-        self._in = bytearray()
-        self._fds: list[int] = []
+        self._send_queue: deque[tuple[bytes, Sequence[int]]] = deque()
+        self._partial_body = bytearray()
+        self._partial_fds: list[int] = []
         self._closed = False
-        self._loop.add_reader(sock.fileno(), self._readable)
+        self._loop.add_reader(sock.fileno(), self._on_readable)
 
     def send(self, body: bytes, fds: Sequence[int] = ()) -> None:
-        """Queue a message; *fds* must stay open until it is sent (the kernel then holds its own).
+        """Queue a message. *fds* must stay open until it has been sent; from then on the kernel holds references.
 
-        Raises ChannelClosed, or ValueError for more than MAX_FDS descriptors.
+        Raises ChannelClosed, or ValueError if there are more than MAX_FDS descriptors.
         """
         if self._closed:
-            raise ChannelClosed("the other process is gone")
+            raise ChannelClosed("the other process has closed the connection")
         if len(fds) > MAX_FDS:
-            raise ValueError(f"{len(fds)} descriptors in one message, the limit is {MAX_FDS}")
-        idle = not self._out
-        room = PACKET_BYTES - 1
-        for at in range(0, max(1, len(body)), room):
-            flag = _LAST if at + room >= len(body) else _MORE
-            self._out.append((flag + body[at : at + room], fds if at == 0 else ()))
-        if idle:
+            raise ValueError(f"cannot send {len(fds)} file descriptors in one message: the limit is {MAX_FDS}")
+        was_idle = not self._send_queue
+        chunk_bytes = PACKET_BYTES - 1
+        for position in range(0, max(1, len(body)), chunk_bytes):
+            flag = _LAST if position + chunk_bytes >= len(body) else _MORE
+            self._send_queue.append((flag + body[position : position + chunk_bytes], fds if position == 0 else ()))
+        if was_idle:
             self._flush()
 
     def _flush(self) -> None:
-        while self._out:
-            packet, fds = self._out[0]
+        while self._send_queue:
+            packet, fds = self._send_queue[0]
             control = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", fds))] if fds else []
             try:
                 self._sock.sendmsg([packet], control)
@@ -77,10 +77,10 @@ class Channel:
             except (BrokenPipeError, ConnectionResetError):
                 self.close()
                 return
-            self._out.popleft()
+            self._send_queue.popleft()
         self._loop.remove_writer(self._sock.fileno())
 
-    def _readable(self) -> None:
+    def _on_readable(self) -> None:
         while not self._closed:
             try:
                 packet, fds = self._receive()
@@ -91,12 +91,12 @@ class Channel:
             if not packet:
                 self.close()
                 return
-            self._fds += fds
-            self._in += packet[1:]
+            self._partial_fds += fds
+            self._partial_body += packet[1:]
             if packet[:1] == _LAST:
-                body, received = bytes(self._in), self._fds
-                self._in.clear()
-                self._fds = []
+                body, received = bytes(self._partial_body), self._partial_fds
+                self._partial_body.clear()
+                self._partial_fds = []
                 self._on_message(body, received)
 
     def _receive(self) -> tuple[bytes, list[int]]:
@@ -109,14 +109,14 @@ class Channel:
         return packet, list(fds)
 
     def close(self) -> None:
-        """Let the socket go; what was not sent is lost. Calling it again is fine."""
+        """Close the socket and discard unsent messages. Idempotent."""
         if self._closed:
             return
         self._closed = True
         self._loop.remove_reader(self._sock.fileno())
         self._loop.remove_writer(self._sock.fileno())
         self._sock.close()
-        for fd in self._fds:
+        for fd in self._partial_fds:
             os.close(fd)
-        self._out.clear()
+        self._send_queue.clear()
         self._on_closed()

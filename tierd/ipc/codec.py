@@ -1,6 +1,6 @@
-"""Frozen dataclasses to JSON values and back, driven by their type hints; for the messages between the processes.
+"""Converts IPC messages (frozen dataclasses) to JSON values and back, based on their type hints.
 
-Both ends are the same build of tierd, so there is no versioning: an unknown or missing field is an error.
+Both processes run the same build of tierd, so there is no versioning: an unknown or missing field is an error.
 """
 
 import base64
@@ -23,7 +23,7 @@ _PLAIN = (int, str, bool, float, types.NoneType)
 
 
 class BadMessage(TierdError):
-    """A message that does not fit its type: the other process is another build, or broken."""
+    """A message does not match its type. The other process is a different build of tierd, or has a bug."""
 
 
 def encode(hint: Any, value: Any) -> Any:
@@ -43,11 +43,11 @@ def decode(hint: Any, raw: Any) -> Any:
 def _encoder(hint: Any) -> _Codec:
     origin = typing.get_origin(hint)
     if origin in (types.UnionType, typing.Union):
-        inner = _encoder(_optional(hint))
+        inner = _encoder(_unwrap_optional(hint))
         return lambda value: None if value is None else inner(value)
     if origin is tuple:
         item = _encoder(typing.get_args(hint)[0])
-        return lambda value: [item(one) for one in value]
+        return lambda value: [item(element) for element in value]
     if origin is frozenset:
         return lambda value: sorted(value)
     if hint in (Uuid, Path):
@@ -55,14 +55,14 @@ def _encoder(hint: Any) -> _Codec:
     if hint is bytes:
         return lambda value: base64.b64encode(value).decode("ascii")
     if dataclasses.is_dataclass(hint):
-        fields = [(name, _encoder(kind)) for name, kind in _hints(hint).items()]
+        fields = [(name, _encoder(kind)) for name, kind in _field_types(hint).items()]
         return lambda value: {name: code(getattr(value, name)) for name, code in fields}
     return _encode_simple(hint, origin)
 
 
 def _encode_simple(hint: Any, origin: Any) -> _Codec:
     if isinstance(hint, type) and issubclass(hint, BaseModel):
-        return lambda value: _reveal(value.model_dump())
+        return lambda value: _dump_with_secrets(value.model_dump())
     if origin in (dict, Mapping):
         key_code, value_code = map(_encoder, typing.get_args(hint))
         return lambda value: [[key_code(key), value_code(element)] for key, element in value.items()]
@@ -77,11 +77,11 @@ def _encode_simple(hint: Any, origin: Any) -> _Codec:
 def _decoder(hint: Any) -> _Codec:
     origin = typing.get_origin(hint)
     if origin in (types.UnionType, typing.Union):
-        inner = _decoder(_optional(hint))
+        inner = _decoder(_unwrap_optional(hint))
         return lambda raw: None if raw is None else inner(raw)
     if origin is tuple:
         item = _decoder(typing.get_args(hint)[0])
-        return lambda raw: tuple(item(one) for one in raw)
+        return lambda raw: tuple(item(element) for element in raw)
     if origin is frozenset:
         return frozenset
     if hint is Uuid:
@@ -97,7 +97,7 @@ def _decode_simple(hint: Any, origin: Any) -> _Codec:
     if isinstance(hint, type) and issubclass(hint, BaseModel):
         return hint.model_validate
     if hint in _PLAIN:
-        return lambda raw: _checked(raw, hint)
+        return lambda raw: _check_type(raw, hint)
     if origin in (dict, Mapping):
         key_code, value_code = map(_decoder, typing.get_args(hint))
         return lambda raw: {key_code(key): value_code(element) for key, element in raw}
@@ -107,7 +107,7 @@ def _decode_simple(hint: Any, origin: Any) -> _Codec:
 
 
 def _dataclass_decoder(cls: Any) -> _Codec:
-    fields = [(name, _decoder(kind)) for name, kind in _hints(cls).items()]
+    fields = [(name, _decoder(kind)) for name, kind in _field_types(cls).items()]
 
     def build(raw: Any) -> Any:
         if len(raw) != len(fields):
@@ -117,30 +117,30 @@ def _dataclass_decoder(cls: Any) -> _Codec:
     return build
 
 
-def _hints(cls: Any) -> dict[str, Any]:
+def _field_types(cls: Any) -> dict[str, Any]:
     hints = typing.get_type_hints(cls)
     return {field.name: hints[field.name] for field in dataclasses.fields(cls)}
 
 
-def _reveal(value: Any) -> Any:
-    """A settings section as JSON values, secrets in the clear: the socket pair is seen by our two processes alone."""
+def _dump_with_secrets(value: Any) -> Any:
+    """Convert settings to JSON values, with secrets in clear text. Only our two processes can read the socket pair."""
     if isinstance(value, dict):
-        return {name: _reveal(one) for name, one in value.items()}
+        return {name: _dump_with_secrets(element) for name, element in value.items()}
     if isinstance(value, tuple):
-        return [_reveal(one) for one in value]
+        return [_dump_with_secrets(element) for element in value]
     if isinstance(value, SecretStr):
         return value.get_secret_value()
     return str(value) if isinstance(value, Path) else value
 
 
-def _optional(hint: Any) -> Any:
+def _unwrap_optional(hint: Any) -> Any:
     kinds = [kind for kind in typing.get_args(hint) if kind is not type(None)]
     if len(kinds) != 1:
         raise TypeError(f"no codec for {hint!r}")
     return kinds[0]
 
 
-def _checked(raw: Any, kind: type) -> Any:
+def _check_type(raw: Any, kind: type) -> Any:
     fits = isinstance(raw, (int, float)) if kind is float else type(raw) is kind
     if not fits:
         raise ValueError(f"{raw!r} is not {kind.__name__}")

@@ -1,4 +1,4 @@
-"""What the use of the bucket comes to by the price table: `tierd cost` and `tierd plan`. Pure."""
+"""Prices bucket requests and storage for `tierd cost` and `tierd plan`. No I/O."""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict
@@ -13,13 +13,13 @@ STANDARD = "STANDARD"
 
 
 def request_price(prices: Prices, operation: str) -> float:
-    """Of one request."""
+    """Return the price of a single request."""
     by_class = {"write": prices.write_requests, "read": prices.read_requests, "delete": prices.delete_requests}
     return by_class[price_class(operation)] / 1000
 
 
 def storage_price(prices: Prices, size_bytes: float, storage_class: str | None) -> float:
-    """Of so many bytes for a month. None: the class that the bucket itself gives, which S3 calls STANDARD."""
+    """Return the monthly price of storing *size_bytes*. A *storage_class* of None means STANDARD."""
     return size_bytes / GIB * prices.storage.of(storage_class or STANDARD)
 
 
@@ -31,39 +31,43 @@ def cost_document(
     month: str,
     storage_class: str | None = None,
 ) -> dict[str, Any]:
-    """As JSON values: what was used in *month*, and what it costs to keep what is stored now for a month. The topic of
-    what belongs to none is null."""
-    kept = {row.topic: row for row in stored}
-    used: dict[str, list[UsageRow]] = {topic: [] for topic in kept}
+    """Return the JSON document of `tierd cost`: the usage in *month*, and the monthly cost of what is stored now.
+
+    Requests that belong to no topic are listed under the topic null.
+    """
+    stored_by_topic = {row.topic: row for row in stored}
+    usage_by_topic: dict[str, list[UsageRow]] = {topic: [] for topic in stored_by_topic}
     for row in rows:
-        used.setdefault(row.topic, []).append(row)
+        usage_by_topic.setdefault(row.topic, []).append(row)
     topics = [
-        _topic(prices, topic, some, kept.get(topic, StoredRow(topic, 0, 0)), storage_class)
-        for topic, some in sorted(used.items())
+        _topic_costs(prices, topic, usage, stored_by_topic.get(topic, StoredRow(topic, 0, 0)), storage_class)
+        for topic, usage in sorted(usage_by_topic.items())
     ]
-    sums = [name for name in _topic(prices, "", (), StoredRow("", 0, 0), None) if name not in ("topic", "operations")]
+    summed_fields = [
+        name for name in _topic_costs(prices, "", (), StoredRow("", 0, 0), None) if name not in ("topic", "operations")
+    ]
     return {
         "month": month,
         "currency": prices.currency,
         "prices": prices.model_dump(exclude={"currency"}),
         "storage_class": storage_class or STANDARD,
         "topics": topics,
-        "total": {name: sum(topic[name] for topic in topics) for name in sums},
+        "total": {name: sum(topic[name] for topic in topics) for name in summed_fields},
     }
 
 
-def _topic(
+def _topic_costs(
     prices: Prices, topic: str, rows: Iterable[UsageRow], stored: StoredRow, storage_class: str | None
 ) -> dict[str, Any]:
-    operations = [_operation(prices, row) for row in sorted(rows, key=lambda row: row.operation)]
-    received = sum(one["received_bytes"] for one in operations)
+    operations = [_operation_costs(prices, row) for row in sorted(rows, key=lambda row: row.operation)]
+    received = sum(operation["received_bytes"] for operation in operations)
     return {
         "topic": topic or None,
         "operations": operations,
-        "requests": sum(one["requests"] for one in operations),
-        "sent_bytes": sum(one["sent_bytes"] for one in operations),
+        "requests": sum(operation["requests"] for operation in operations),
+        "sent_bytes": sum(operation["sent_bytes"] for operation in operations),
         "received_bytes": received,
-        "requests_cost": sum(one["cost"] for one in operations),
+        "requests_cost": sum(operation["cost"] for operation in operations),
         "egress_cost": received / GIB * prices.egress,
         "segments": stored.segments,
         "stored_bytes": stored.bytes,
@@ -71,7 +75,7 @@ def _topic(
     }
 
 
-def _operation(prices: Prices, row: UsageRow) -> Mapping[str, Any]:
-    facts = {name: value for name, value in asdict(row).items() if name not in ("month", "topic")}
+def _operation_costs(prices: Prices, row: UsageRow) -> Mapping[str, Any]:
+    fields = {name: value for name, value in asdict(row).items() if name not in ("month", "topic")}
     cost = row.requests * request_price(prices, row.operation)
-    return {**facts, "class": price_class(row.operation), "cost": cost}
+    return {**fields, "class": price_class(row.operation), "cost": cost}

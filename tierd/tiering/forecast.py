@@ -1,7 +1,7 @@
-"""What tiering will ask of the bucket and cost, before it is switched on: `tierd plan`. Pure.
+"""`tierd plan`: estimates the bucket requests, storage and cost of tiering before it is enabled. No I/O.
 
-Requests are those that the copier makes of a segment (`copier`, `object_upload`), and what a daemon asks beside: whose
-the bucket is, heads, looks before an eviction. What is rounded is rounded up.
+The estimate covers segment uploads and the daemon's other requests: ownership checks, head writes, and the listings
+before evictions. Request counts are rounded up.
 """
 
 from collections import Counter
@@ -17,26 +17,26 @@ from tierd.tiering.options import OWNER_LOOK_MS
 
 MONTH_MS = 30 * DAY_MS
 MANIFEST_BYTES = 2_000
-"""About."""
-_PAGE = 1000
-_SHORTEST_MS = DAY_MS // 24
-"""Segments whose appends lie no further apart than this say nothing of how fast they come."""
+"""The approximate size of a manifest."""
+_KEYS_PER_LIST = 1000
+_MIN_SPAN_MS = DAY_MS // 24
+"""Segments that span less time than this are too few to estimate a write rate."""
 _MONTHS = (1, 12)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Found:
-    """A partition on the disk."""
+    """The sizes and settings of a local partition."""
 
     topic: str
     closed: tuple[tuple[int, int], ...]
-    """Of each closed segment: bytes of its `.log`, wall clock of its last append; oldest first."""
+    """For each closed segment, oldest first: the size of its `.log` file and the wall clock time of its last append."""
     index_bytes: int
-    """Of what goes to the bucket with them: indexes, snapshots."""
+    """The total size of the indexes and snapshots that are uploaded with the closed segments."""
     active_bytes: int
     settings: TopicSettings
     adopted: bool
-    """Nobody has settings for it: its segments are as large as they were."""
+    """The topic's settings are unknown, so future segments are assumed to be as large as the existing ones."""
 
     @property
     def closed_bytes(self) -> int:
@@ -44,27 +44,27 @@ class Found:
 
     @property
     def bytes_per_day(self) -> float | None:
-        """As it was between the first closed segment and the last; None when they do not tell."""
+        """The write rate between the first and the last closed segment, or None if it cannot be estimated."""
         if len(self.closed) < 2:
             return None
-        lasted_ms = self.closed[-1][1] - self.closed[0][1]
-        return sum(size for size, _ in self.closed[1:]) * DAY_MS / lasted_ms if lasted_ms >= _SHORTEST_MS else None
+        span_ms = self.closed[-1][1] - self.closed[0][1]
+        return sum(size for size, _ in self.closed[1:]) * DAY_MS / span_ms if span_ms >= _MIN_SPAN_MS else None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Assumed:
-    """What nobody can know but who asks."""
+    """The inputs that the user supplies."""
 
     rate_bytes_s: int
-    """Of the upload."""
+    """The upload rate."""
     bytes_per_day: int | None = None
-    """Of all topics together, shared out by size; None: as it was."""
+    """The total write rate, divided among partitions by size. If None, each partition's observed rate is used."""
     read_per_day: int = 0
-    """Bytes that are read from the bucket."""
+    """Bytes read from the bucket per day."""
 
 
 def copy_requests(size_bytes: int, part_bytes: int) -> Counter[str]:
-    """What the copy of one segment sends: its three objects, and once whose the bucket is. An empty one sends none."""
+    """Count the requests that upload one segment: three objects and an ownership check. An empty segment needs none."""
     if not size_bytes:
         return Counter()
     requests = Counter(PutObject=2, ListObjectsV2=1)
@@ -76,15 +76,15 @@ def copy_requests(size_bytes: int, part_bytes: int) -> Counter[str]:
 
 
 def forecast(prices: Prices, remote: Remote, found: Iterable[Found], assumed: Assumed) -> dict[str, Any]:
-    """As JSON values."""
+    """Return the JSON document of `tierd plan`."""
     partitions = list(found)
-    rates = _rates(partitions, assumed)
+    rates = _write_rates(partitions, assumed)
     by_topic: dict[str, list[int]] = {}
-    for number, one in enumerate(partitions):
-        by_topic.setdefault(one.topic, []).append(number)
+    for index, partition in enumerate(partitions):
+        by_topic.setdefault(partition.topic, []).append(index)
     topics = [
-        _topic(prices, remote, [(partitions[at], rates[at]) for at in some], assumed)
-        for _, some in sorted(by_topic.items())
+        _estimate_topic(prices, remote, [(partitions[at], rates[at]) for at in indexes], assumed)
+        for _, indexes in sorted(by_topic.items())
     ]
     fixed = Counter(ListObjectsV2=MONTH_MS // OWNER_LOOK_MS)
     reads = Counter(GetObject=-(-assumed.read_per_day * 30 // remote.range_bytes))
@@ -94,31 +94,33 @@ def forecast(prices: Prices, remote: Remote, found: Iterable[Found], assumed: As
         "storage_class": remote.s3.storage_class.log or STANDARD,
         "rate_bytes_s": assumed.rate_bytes_s,
         "topics": topics,
-        "upload": _sum(topics, "upload"),
-        "beside": _priced(prices, fixed),
-        "reads": {**_priced(prices, reads), "egress_cost": _egress(prices, assumed)},
-        "months": [_month(prices, remote, topics, assumed, fixed + reads, after) for after in _MONTHS],
+        "upload": _sum_topics(topics, "upload"),
+        "beside": _price_requests(prices, fixed),
+        "reads": {**_price_requests(prices, reads), "egress_cost": _egress_cost(prices, assumed)},
+        "months": [_estimate_month(prices, remote, topics, assumed, fixed + reads, after) for after in _MONTHS],
     }
 
 
-def _rates(partitions: Sequence[Found], assumed: Assumed) -> list[float | None]:
-    """Bytes a day of each."""
+def _write_rates(partitions: Sequence[Found], assumed: Assumed) -> list[float | None]:
+    """Return the write rate of each partition in bytes per day."""
     if assumed.bytes_per_day is None:
-        return [one.bytes_per_day for one in partitions]
-    sizes = [one.closed_bytes + one.active_bytes for one in partitions]
-    whole = sum(sizes)
-    return [assumed.bytes_per_day * (size / whole if whole else 1 / len(sizes)) for size in sizes]
+        return [partition.bytes_per_day for partition in partitions]
+    sizes = [partition.closed_bytes + partition.active_bytes for partition in partitions]
+    total_bytes = sum(sizes)
+    return [assumed.bytes_per_day * (size / total_bytes if total_bytes else 1 / len(sizes)) for size in sizes]
 
 
-def _topic(
+def _estimate_topic(
     prices: Prices, remote: Remote, partitions: Sequence[tuple[Found, float | None]], assumed: Assumed
 ) -> dict[str, Any]:
-    segments = [size for one, _ in partitions for size, _ in one.closed]
+    segments = [size for partition, _ in partitions for size, _ in partition.closed]
     size_bytes = sum(segments)
-    stored = size_bytes + sum(one.index_bytes for one, _ in partitions) + MANIFEST_BYTES * len(segments)
+    stored = size_bytes + sum(partition.index_bytes for partition, _ in partitions) + MANIFEST_BYTES * len(segments)
     upload = sum((copy_requests(size, remote.part_bytes) for size in segments), Counter(PutObject=1 + len(partitions)))
     rates = [rate for _, rate in partitions if rate is not None]
-    monthly = [_monthly(one, rate, remote) for one, rate in partitions if rate is not None]
+    monthly = [
+        _estimate_monthly_requests(partition, rate, remote) for partition, rate in partitions if rate is not None
+    ]
     settings = partitions[0][0].settings
     return {
         "topic": partitions[0][0].topic,
@@ -126,49 +128,55 @@ def _topic(
         "segments": len(segments),
         "bytes": size_bytes,
         "stored_bytes": stored,
-        "active_bytes": sum(one.active_bytes for one, _ in partitions),
+        "active_bytes": sum(partition.active_bytes for partition, _ in partitions),
         "bytes_per_day": None if not rates else round(sum(rates)),
         "segments_per_month": None if not rates else sum(count for count, _ in monthly),
         "retention_ms": settings.retention_ms if settings.deletes else None,
         "retention_bytes": settings.retention_bytes if settings.deletes else None,
-        "upload": {**_priced(prices, upload), "seconds": round(stored / assumed.rate_bytes_s)},
-        "per_month": _priced(prices, sum((requests for _, requests in monthly), Counter())),
+        "upload": {**_price_requests(prices, upload), "seconds": round(stored / assumed.rate_bytes_s)},
+        "per_month": _price_requests(prices, sum((requests for _, requests in monthly), Counter())),
     }
 
 
-def _monthly(one: Found, bytes_per_day: float, remote: Remote) -> tuple[int, Counter[str]]:
-    """How many segments a partition closes in a month, and what comes of them."""
-    settings = one.settings
+def _estimate_monthly_requests(partition: Found, bytes_per_day: float, remote: Remote) -> tuple[int, Counter[str]]:
+    """Return the number of segments that a partition rolls per month, and the requests that they cause."""
+    settings = partition.settings
     if not bytes_per_day:
         return 0, Counter()
-    full = one.closed_bytes / len(one.closed) if one.adopted and one.closed_bytes else settings.roll_bytes
-    ages = (settings.roll_ms, settings.tierd_archive_max_age_ms)
-    lasts_ms = min([full * DAY_MS / bytes_per_day, *(age for age in ages if age is not None)])
-    count = -int(-MONTH_MS // max(lasts_ms, 1))
-    each = copy_requests(max(1, round(bytes_per_day * lasts_ms / DAY_MS)), remote.part_bytes)
-    each.update(PutObject=1, ListObjectsV2=3)  # its head, and looks before head and eviction
+    segment_bytes = (
+        partition.closed_bytes / len(partition.closed)
+        if partition.adopted and partition.closed_bytes
+        else settings.roll_bytes
+    )
+    max_ages_ms = (settings.roll_ms, settings.tierd_archive_max_age_ms)
+    roll_interval_ms = min([segment_bytes * DAY_MS / bytes_per_day, *(age for age in max_ages_ms if age is not None)])
+    count = -int(-MONTH_MS // max(roll_interval_ms, 1))
+    per_segment = copy_requests(max(1, round(bytes_per_day * roll_interval_ms / DAY_MS)), remote.part_bytes)
+    per_segment.update(PutObject=1, ListObjectsV2=3)  # the head, and the listings before the head and the eviction
     if settings.deletes and (settings.retention_ms is not None or settings.retention_bytes is not None):
-        each.update(DeleteObjects=2, PutObject=1, ListObjectsV2=1)  # as many leave as come
-    return count, Counter({operation: number * count for operation, number in each.items()})
+        per_segment.update(DeleteObjects=2, PutObject=1, ListObjectsV2=1)  # segments expire as fast as they roll
+    return count, Counter({operation: number * count for operation, number in per_segment.items()})
 
 
-def _month(
+def _estimate_month(
     prices: Prices,
     remote: Remote,
     topics: Sequence[Mapping[str, Any]],
     assumed: Assumed,
-    others: Counter[str],
-    after: int,
+    other_requests: Counter[str],
+    months: int,
 ) -> dict[str, Any]:
-    """The month after so many: what is stored then, limits of retention kept."""
-    stored = sum(_stored_then(topic, after) for topic in topics)
-    daily = -(-sum(3 * topic["segments"] for topic in topics) // _PAGE) * 2 * 30  # sweep and daily look
-    requests = others + Counter(ListObjectsV2=daily)
-    cost = _priced(prices, requests)["cost"] + sum(topic["per_month"]["cost"] for topic in topics)
+    """Estimate the storage and cost after *months* months, taking retention into account."""
+    stored = sum(_stored_bytes_after(topic, months) for topic in topics)
+    listings = (
+        -(-sum(3 * topic["segments"] for topic in topics) // _KEYS_PER_LIST) * 2 * 30
+    )  # the daily sweep and integrity check
+    requests = other_requests + Counter(ListObjectsV2=listings)
+    cost = _price_requests(prices, requests)["cost"] + sum(topic["per_month"]["cost"] for topic in topics)
     storage = storage_price(prices, stored, remote.s3.storage_class.log)
-    egress = _egress(prices, assumed)
+    egress = _egress_cost(prices, assumed)
     return {
-        "month": after,
+        "month": months,
         "stored_bytes": stored,
         "storage_cost": storage,
         "requests_cost": cost,
@@ -177,7 +185,7 @@ def _month(
     }
 
 
-def _stored_then(topic: Mapping[str, Any], months: int) -> int:
+def _stored_bytes_after(topic: Mapping[str, Any], months: int) -> int:
     per_day = topic["bytes_per_day"] or 0
     stored: int = topic["stored_bytes"] + per_day * 30 * months
     if topic["retention_ms"] is not None and per_day:
@@ -187,23 +195,23 @@ def _stored_then(topic: Mapping[str, Any], months: int) -> int:
     return stored
 
 
-def _egress(prices: Prices, assumed: Assumed) -> float:
+def _egress_cost(prices: Prices, assumed: Assumed) -> float:
     return assumed.read_per_day * 30 / 2**30 * prices.egress
 
 
-def _priced(prices: Prices, requests: Mapping[str, int]) -> dict[str, Any]:
+def _price_requests(prices: Prices, requests: Mapping[str, int]) -> dict[str, Any]:
     cost = sum(number * request_price(prices, operation) for operation, number in requests.items())
     return {"requests": dict(sorted(requests.items())), "cost": cost}
 
 
-def _sum(topics: Sequence[Mapping[str, Any]], what: str) -> dict[str, Any]:
+def _sum_topics(topics: Sequence[Mapping[str, Any]], section: str) -> dict[str, Any]:
     requests: Counter[str] = Counter()
     for topic in topics:
-        requests.update(topic[what]["requests"])
+        requests.update(topic[section]["requests"])
     return {
         "segments": sum(topic["segments"] for topic in topics),
         "bytes": sum(topic["stored_bytes"] for topic in topics),
         "requests": dict(sorted(requests.items())),
-        "cost": sum(topic[what]["cost"] for topic in topics),
-        "seconds": sum(topic[what]["seconds"] for topic in topics),
+        "cost": sum(topic[section]["cost"] for topic in topics),
+        "seconds": sum(topic[section]["seconds"] for topic in topics),
     }

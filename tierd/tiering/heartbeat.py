@@ -1,7 +1,6 @@
-"""Asks the tierer again and again whether it is alive; ends one that hangs. Loop thread only.
+"""Pings the tierer periodically, records its health, and kills it if it hangs. Event loop thread only.
 
-A process that answers nothing, or whose call of the bucket never comes back, would otherwise hold copies up for ever
-while everything looks well.
+Without this, an unresponsive tierer or a bucket request that never returns would stop uploads without any error.
 """
 
 import asyncio
@@ -20,113 +19,108 @@ _REFRESH_TIMEOUT_S = 0.5
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Patience:
-    """Far above what a busy machine needs: a tierer that is ended too early begins its copies anew."""
+    """The limits are far above what a busy machine needs, because a killed tierer must restart its uploads."""
 
     every_ms: int = 5_000
     look_ms: int = 1_000
     silent_ms: int = 10_000
-    """So long without an answer of the tierer, and it is said."""
+    """Report the tierer as unresponsive after this long without a reply."""
     end_ms: int = 60_000
-    """So long, and it is ended."""
+    """Kill the tierer after this long without a reply."""
     bucket_silent_ms: int = 60_000
-    """So long without an answer of the bucket, and it is said."""
+    """Report the bucket as unavailable after this long without a successful request."""
     bucket_end_ms: int = 1_800_000
-    """A single call of the bucket under way for so long: the tierer is ended, and the call with it."""
+    """Kill the tierer if a single bucket request has been in flight for this long."""
 
 
 class Heartbeat:
-    """*ask* is one question, *end* ends the process that does not answer; `run` goes on until it is cancelled."""
+    """*ping* sends one Ping and *kill* kills the tierer. The properties return fields of the latest `Health`."""
 
-    def __init__(self, ask: Callable[[], Awaitable[Health]], end: Callable[[], None], patience: Patience) -> None:
-        self._ask = ask
-        self._end = end
-        self._patience = patience
-        self._last = Health()
+    def __init__(self, ping: Callable[[], Awaitable[Health]], kill: Callable[[], None], timeouts: Patience) -> None:
+        self._ping = ping
+        self._kill = kill
+        self._timeouts = timeouts
+        self._health = Health()
         self.silent_ms = 0
-        """How long the tierer has not answered. Counted in looks: a broker that stood still itself accuses nobody."""
+        """Time without a reply. It counts timer ticks, so that a stall of the broker is not blamed on the tierer."""
 
     @property
     def bucket_silent_ms(self) -> int:
-        """As the tierer last said it."""
-        return self._last.bucket_silent_ms
+        return self._health.bucket_silent_ms
 
     @property
     def paused(self) -> bool:
-        """`tierd pause` holds all copies."""
-        return self._last.paused
+        return self._health.paused
 
     @property
     def pinned_bytes(self) -> int:
-        """What Kafka has deleted, and the bucket does not have."""
-        return self._last.pinned_bytes
+        return self._health.pinned_bytes
 
     @property
     def hindrances(self) -> tuple[str, ...]:
-        """See `Health`."""
-        return self._last.hindrances
+        return self._health.hindrances
 
     @property
     def failures(self) -> tuple[str, ...]:
-        """See `Health`."""
-        return self._last.failures
+        return self._health.failures
 
     async def refresh(self) -> None:
         """Query the tierer between two heartbeats. Keeps the last response unless it replies promptly."""
         if not self.silent_ms:
             with suppress(TierdError, TimeoutError):
                 async with asyncio.timeout(_REFRESH_TIMEOUT_S):
-                    self._last = await self._ask()
+                    self._health = await self._ping()
 
     @property
     def silence(self) -> str | None:
-        """What is wrong with the tierer, in a sentence."""
-        if self.silent_ms < self._patience.silent_ms:
+        """A description of the problem if the tierer has stopped replying, otherwise None."""
+        if self.silent_ms < self._timeouts.silent_ms:
             return None
-        seconds, limit = self.silent_ms // 1000, self._patience.end_ms // 1000
-        return f"the tierer has not answered for {seconds} s; at {limit} s it is ended and started again"
+        seconds, limit = self.silent_ms // 1000, self._timeouts.end_ms // 1000
+        return f"the tierer has not responded for {seconds} s; it will be killed and restarted after {limit} s"
 
     @property
     def trouble(self) -> str | None:
-        """What is wrong with tierer or bucket, in a sentence."""
+        """A description of the current problem with the tierer or the bucket, or None."""
         if self.silence is not None:
             return self.silence
-        if self._last.bucket_silent_ms >= self._patience.bucket_silent_ms:
-            seconds, refusal = self._last.bucket_silent_ms // 1000, self._last.refusal
+        if self._health.bucket_silent_ms >= self._timeouts.bucket_silent_ms:
+            seconds, refusal = self._health.bucket_silent_ms // 1000, self._health.refusal
             if refusal is not None:
-                return f"the bucket has refused everything for {seconds} s: {refusal}"
-            return f"the bucket has not answered for {seconds} s"
-        if self._last.oldest_call_ms >= 2 * self._patience.bucket_silent_ms:
-            return f"a call of the bucket has not come back for {self._last.oldest_call_ms // 1000} s"
+                return f"the bucket has rejected all requests for {seconds} s: {refusal}"
+            return f"the bucket has not responded for {seconds} s"
+        if self._health.oldest_call_ms >= 2 * self._timeouts.bucket_silent_ms:
+            return f"a bucket request has been in flight for {self._health.oldest_call_ms // 1000} s"
         return None
 
     async def run(self) -> None:
         while True:
             await self._beat()
-            await asyncio.sleep(self._patience.every_ms / 1000)
+            await asyncio.sleep(self._timeouts.every_ms / 1000)
 
     async def _beat(self) -> None:
-        asking = asyncio.ensure_future(self._ask())
+        ping = asyncio.ensure_future(self._ping())
         try:
-            while not (await asyncio.wait({asking}, timeout=self._patience.look_ms / 1000))[0]:
-                self.silent_ms += self._patience.look_ms
-                if self.silent_ms >= self._patience.end_ms:
-                    log.error("the tierer does not answer: it is ended", extra={"silent_ms": self.silent_ms})
-                    self._end()
+            while not (await asyncio.wait({ping}, timeout=self._timeouts.look_ms / 1000))[0]:
+                self.silent_ms += self._timeouts.look_ms
+                if self.silent_ms >= self._timeouts.end_ms:
+                    log.error("the tierer is unresponsive; killing it", extra={"silent_ms": self.silent_ms})
+                    self._kill()
                     break
         finally:
-            asking.cancel()
-            await asyncio.gather(asking, return_exceptions=True)
+            ping.cancel()
+            await asyncio.gather(ping, return_exceptions=True)
         self.silent_ms = 0
-        self._take(asking)
+        self._record_reply(ping)
 
-    def _take(self, asked: "asyncio.Future[Health]") -> None:
-        self._last = Health()
-        if asked.cancelled() or isinstance(asked.exception(), TierdError):
-            return  # none runs, or it has just ended: `TierLink` starts another
-        self._last = asked.result()
-        if self._last.oldest_call_ms >= self._patience.bucket_end_ms:
+    def _record_reply(self, ping: "asyncio.Future[Health]") -> None:
+        self._health = Health()
+        if ping.cancelled() or isinstance(ping.exception(), TierdError):
+            return  # the tierer is not running; the client restarts it
+        self._health = ping.result()
+        if self._health.oldest_call_ms >= self._timeouts.bucket_end_ms:
             log.error(
-                "a call of the bucket does not come back: the tierer is ended",
-                extra={"since_ms": self._last.oldest_call_ms},
+                "a bucket request is stuck; killing the tierer",
+                extra={"since_ms": self._health.oldest_call_ms},
             )
-            self._end()
+            self._kill()

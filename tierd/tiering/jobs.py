@@ -64,11 +64,11 @@ class Jobs:
         self._scheduler: MonotonicScheduler | None = None
 
     def begin(self, *jobs: tuple[Job, int]) -> None:
-        """Each with the ms between its runs."""
+        """Start the jobs. Each is given with its interval in milliseconds."""
         self._scheduler = scheduler = MonotonicScheduler(SystemClock())
         for job, every_ms in jobs:
             scheduler.add_job(
-                self._until_stopped(job),
+                self._wrap(job),
                 "interval",
                 seconds=every_ms / 1000,
                 name=job.__qualname__,
@@ -76,19 +76,20 @@ class Jobs:
                 max_instances=1,
                 misfire_grace_time=None,
             )
-        scheduler.add_listener(self._failed, EVENT_JOB_ERROR)
+        scheduler.add_listener(self._on_job_error, EVENT_JOB_ERROR)
         scheduler.start()
 
     def end(self) -> None:
         if self._scheduler is not None:
             self._scheduler.shutdown(wait=False)
 
-    def _until_stopped(self, job: Job) -> Job:
-        """The scheduler cancels what runs when it is shut down, and would log that as a failure."""
+    def _wrap(self, job: Job) -> Job:
+        """Wrap *job* so that it handles bucket errors, and so that cancellation at shutdown is not logged as a
+        failure."""
 
         async def run() -> None:
             if self._stopping():
-                return  # it was due in the turn of the loop in which the catalog was closed
+                return  # the job became due just as the catalog was closed
             try:
                 await job()
             except asyncio.CancelledError:
@@ -102,11 +103,11 @@ class Jobs:
 
         return run
 
-    def _failed(self, event: JobExecutionEvent) -> None:
+    def _on_job_error(self, event: JobExecutionEvent) -> None:
         if self._stopping():
-            return  # the scheduler cancels what runs
+            return  # shutdown cancels the running jobs
         if isinstance(event.exception, DiskFull):
-            log.warning("a scheduled job waits for room: %s", event.exception)  # it comes again
+            log.warning("a scheduled job failed for lack of disk space and will run again: %s", event.exception)
             return
         log.error("a scheduled job failed: %s", event.traceback)
         if self._fatal is not None:

@@ -1,7 +1,7 @@
-"""`tierd keys`: which key encrypts what, and data keys wrapped anew under the active one.
+"""`tierd keys`: reports which key encrypts which segments, and rewraps their data keys with the active key.
 
-A rotation rewrites manifests and nothing else, each by compare-and-swap, then the catalog's row; the head follows. What
-was done is done: a rotation that was broken off goes on with what is left.
+A rotation rewrites only manifests, each with a conditional write, and then updates the catalog row; the head is written
+later. An interrupted rotation resumes with the segments that remain.
 """
 
 import asyncio
@@ -23,24 +23,24 @@ from tierd.tiering.verbs import KeyUse, Outcome, PlannedRow, Report, VerbProgres
 
 log = logging.getLogger(__name__)
 
-_AT_A_TIME = 16
-_TRIES = 3
+_BATCH_SIZE = 16
+_MAX_ATTEMPTS = 3
 
 
 class Rotation:
-    """Event loop only; the bucket is asked in threads."""
+    """Event loop thread only; bucket requests run in threads."""
 
-    def __init__(self, state: TierState) -> None:
-        self._state = state
+    def __init__(self, context: TierState) -> None:
+        self._context = context
         self._running = asyncio.Lock()
 
     def uses(self) -> tuple[KeyUse, ...]:
-        """Every key of the ring, and every other one that a segment still names, by id.
+        """Return the keys in the key ring and any other keys that segments still use, sorted by id.
 
         The counts are complete only while this process owns the bucket. In watch mode other nodes write segments too.
         """
-        files = {path.stem: str(path) for path in self._state.options.remote.encryption.key_files}
-        uses, ring = self._state.catalog.key_uses(), self._state.bucket.ring
+        files = {path.stem: str(path) for path in self._context.options.remote.encryption.key_files}
+        uses, ring = self._context.catalog.key_uses(), self._context.bucket.ring
         return tuple(
             KeyUse(
                 key_id=key_id,
@@ -48,55 +48,55 @@ class Rotation:
                 active=key_id == ring.active,
                 segments=uses.get(key_id, (0, 0))[0],
                 bytes=uses.get(key_id, (0, 0))[1],
-                complete=self._state.held and self._state.node is None,
+                complete=self._context.held and self._context.node is None,
             )
             for key_id in sorted({*ring.ids, *uses})
         )
 
     async def plan(self) -> VerbResult:
-        """What `rotate` would do now."""
-        active, refused = self._may()
-        if refused is not None:
-            return refused
-        rows = self._state.catalog.under_other_keys(active)
+        """Return what `rotate` would do, without changing anything."""
+        active, refusal = self._check_preconditions()
+        if refusal is not None:
+            return refusal
+        rows = self._context.catalog.under_other_keys(active)
         planned, missing = [], []
-        for part, some in groupby(rows, lambda row: row.remote.part):
-            of_part = list(some)
-            first, last = of_part[0].remote, of_part[-1].remote
-            size_bytes = sum(row.remote.log_bytes for row in of_part)
-            planned.append(PlannedRow(part, first.topic, first.base, last.next_base, len(of_part), size_bytes))
+        for part, group in groupby(rows, lambda row: row.remote.part):
+            segments = list(group)
+            first, last = segments[0].remote, segments[-1].remote
+            size_bytes = sum(row.remote.log_bytes for row in segments)
+            planned.append(PlannedRow(part, first.topic, first.base, last.next_base, len(segments), size_bytes))
             try:
-                missing += await self._state.blocking(partial(self._find_missing_manifests, of_part))
+                missing += await self._context.blocking(partial(self._find_missing_manifests, segments))
             except RemoteUnavailable as error:
                 return VerbResult(outcome=Outcome.UNAVAILABLE, detail=str(error))
         return VerbResult(
             outcome=Outcome.FAILED if missing else Outcome.DONE,
-            detail=f"{len(missing)} segments would stay under their key: {missing[0]}" if missing else "",
+            detail=f"{len(missing)} segments would keep their old key: {missing[0]}" if missing else "",
             segments=len(rows),
             bytes=sum(row.bytes for row in planned),
             planned=tuple(planned),
         )
 
     async def rotate(self, report: Report) -> VerbResult:
-        """Wrap every data key that is wrapped under another key under the active one."""
+        """Rewrap all data keys that are not wrapped with the active key."""
         async with self._running:
-            active, refused = self._may()
+            active, refused = self._check_preconditions()
             return await self._rotate(active, report) if refused is None else refused
 
     async def _rotate(self, active: str, report: Report) -> VerbResult:
-        rows = self._state.catalog.under_other_keys(active)
+        rows = self._context.catalog.under_other_keys(active)
         done: list[CatalogSegment] = []
         failed: list[CorruptFile | KeyMissing] = []
         total = sum(row.remote.log_bytes for row in rows)
         outcome, detail = Outcome.DONE, ""
         for batch in _batches(rows):
-            if not await self._state.ownership.verify(COMMIT_WITHIN_MS):
-                lost = unclaimed(self._state.claim)
-                outcome, detail = Outcome.UNAVAILABLE, "the bucket does not answer"
+            if not await self._context.ownership.verify(COMMIT_WITHIN_MS):
+                lost = unclaimed(self._context.claim)
+                outcome, detail = Outcome.UNAVAILABLE, "the bucket is not responding"
                 if lost is not None:
                     outcome, detail = lost.outcome, lost.detail
                 break
-            work = [self._state.blocking(partial(self._rewrap, row, active)) for row in batch]
+            work = [self._context.blocking(partial(self._rewrap, row, active)) for row in batch]
             results = await asyncio.gather(*work, return_exceptions=True)
             for row, result in zip(batch, results, strict=True):
                 if isinstance(result, CorruptFile | KeyMissing):
@@ -112,24 +112,24 @@ class Rotation:
             if outcome is not Outcome.DONE:
                 break
         if failed and outcome is Outcome.DONE:
-            outcome, detail = Outcome.FAILED, f"{len(failed)} segments stay under their key: {failed[0]}"
+            outcome, detail = Outcome.FAILED, f"{len(failed)} segments keep their old key: {failed[0]}"
         size = sum(row.remote.log_bytes for row in done)
-        log.info("data keys wrapped anew", extra={"key": active, "segments": len(done), "of": len(rows)})
+        log.info("rewrapped data keys", extra={"key": active, "segments": len(done), "of": len(rows)})
         return VerbResult(outcome=outcome, detail=detail, segments=len(done), bytes=size)
 
-    def _may(self) -> tuple[str, VerbResult | None]:
-        """The active key, and why nothing may be done."""
-        active = self._state.bucket.ring.active
+    def _check_preconditions(self) -> tuple[str, VerbResult | None]:
+        """Return the id of the active key, and the command's result if rotation is not possible now."""
+        active = self._context.bucket.ring.active
         if active is None:
-            why = "remote.encryption.key.active names no key to wrap data keys under"
-            return "", VerbResult(outcome=Outcome.FAILED, detail=why)
-        return active, unclaimed(self._state.claim)
+            detail = "cannot rotate keys: remote.encryption.key.active is not set"
+            return "", VerbResult(outcome=Outcome.FAILED, detail=detail)
+        return active, unclaimed(self._context.claim)
 
-    # --- in a thread -------------------------------------------------------------------------------------------------
+    # --- blocking ----------------------------------------------------------------------------------------------------
     def _rewrap(self, row: CatalogSegment, active: str) -> None:
         """Raises CorruptFile (the manifest is missing or invalid) and RemoteUnavailable."""
-        bucket, key = self._state.bucket, row.remote.manifest_key
-        for _ in range(_TRIES):
+        bucket, key = self._context.bucket, row.remote.manifest_key
+        for _ in range(_MAX_ATTEMPTS):
             try:
                 info, raw = bucket.store.get_with_info(key)
             except NotFound as error:
@@ -138,27 +138,27 @@ class Rotation:
                 raise _missing_manifest(row) from error
             encryption = parse_manifest(raw, key).encryption
             if encryption is None:
-                raise CorruptFile(key, 0, "its segment is encrypted, and it names no key")
+                raise CorruptFile(key, 0, "the segment is encrypted, but its manifest names no key")
             if encryption.key_id != active:
                 raw = with_data_key(raw, bucket.ring.rewrap(encryption.data_key, active, key))
                 try:
                     bucket.store.put(key, raw, crc32c=crc32c(raw), metadata=info.metadata, if_match=info.etag)
                 except PreconditionFailed:
-                    continue  # deleted meanwhile, or wrapped anew by a request whose answer was lost
-            self._state.catalog.rewrapped(row, active, len(raw))
+                    continue  # deleted concurrently, or already rewrapped by a request whose response was lost
+            self._context.catalog.rewrapped(row, active, len(raw))
             return
-        raise RemoteUnavailable(f"{key}: the server rejected {_TRIES} conditional writes in a row")
+        raise RemoteUnavailable(f"{key}: the server rejected {_MAX_ATTEMPTS} conditional writes in a row")
 
     def _find_missing_manifests(self, rows: Sequence[CatalogSegment]) -> list[CorruptFile]:
-        """One error for each of *rows* (of one partition, ascending) whose manifest is not listed."""
-        listed = {info.key for info in list_objects(self._state.bucket.store, self._state.bucket.keys, rows)}
+        """Return an error for each of *rows* (one partition, in offset order) whose manifest is not in the bucket."""
+        listed = {info.key for info in list_objects(self._context.bucket.store, self._context.bucket.keys, rows)}
         absent = [row for row in rows if row.remote.manifest_key not in listed]
         return [_missing_manifest(row) for row in absent if not self._is_deleted(row)]
 
     def _is_deleted(self, row: CatalogSegment) -> bool:
         """Whether the deletion of the segment has begun since *row* was read. It then needs no key."""
-        now = self._state.catalog.segment(row.remote.part, row.remote.base, row.remote.segment_id)
-        return now is None or now.state is not CopyState.COPY_FINISHED
+        current = self._context.catalog.segment(row.remote.part, row.remote.base, row.remote.segment_id)
+        return current is None or current.state is not CopyState.COPY_FINISHED
 
 
 def _missing_manifest(row: CatalogSegment) -> CorruptFile:
@@ -170,5 +170,5 @@ def _missing_manifest(row: CatalogSegment) -> CorruptFile:
 
 
 def _batches(rows: Sequence[CatalogSegment]) -> Iterator[Sequence[CatalogSegment]]:
-    for at in range(0, len(rows), _AT_A_TIME):
-        yield rows[at : at + _AT_A_TIME]
+    for start in range(0, len(rows), _BATCH_SIZE):
+        yield rows[start : start + _BATCH_SIZE]

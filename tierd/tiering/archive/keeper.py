@@ -1,4 +1,4 @@
-"""Looks at the bucket now and again, and keeps what is new until the broker asks for it. Loop thread only."""
+"""Rescans the bucket periodically and queues topic changes until the broker polls for them. Event loop thread only."""
 
 import asyncio
 import logging
@@ -17,24 +17,24 @@ from tierd.tiering.archive.survey import Survey
 log = logging.getLogger(__name__)
 
 _DAY_S = 86_400
-_A_TURN = 50
-"""Topics in one answer."""
+_MAX_TOPICS_PER_REPLY = 50
+"""Limits the size of a reply, so that applying it does not block the broker's event loop for long."""
 
 
 @dataclass(slots=True)
 class News:
-    """What the broker has not been told."""
+    """The changes that have not been sent to the broker yet."""
 
     changed: dict[Uuid, ArchivedTopic] = field(default_factory=dict)
     renamed: set[Uuid] = field(default_factory=set)
     gone: set[Uuid] = field(default_factory=set)
 
     def take(self) -> tuple[tuple[ArchivedTopic, ...], tuple[Uuid, ...]]:
-        """The next part of it: all that goes or gives a name to another at once, of the rest so much that the broker
-        is not kept long from its clients."""
-        first = [topic_id for topic_id in self.changed if topic_id in self.renamed]
+        """Remove and return the next batch. It has all removals and renames, because another topic may take the
+        name."""
+        renamed = [topic_id for topic_id in self.changed if topic_id in self.renamed]
         others = [topic_id for topic_id in self.changed if topic_id not in self.renamed]
-        topics = tuple(self.changed.pop(topic_id) for topic_id in (*first, *others[:_A_TURN]))
+        topics = tuple(self.changed.pop(topic_id) for topic_id in (*renamed, *others[:_MAX_TOPICS_PER_REPLY]))
         gone = tuple(self.gone)
         self.renamed.clear()
         self.gone.clear()
@@ -42,7 +42,7 @@ class News:
 
 
 class Keeper:
-    """`open` looks for the first time; then `run` until it is cancelled."""
+    """Call `open` or `initial_scan` once, then `run` until it is cancelled."""
 
     def __init__(
         self,
@@ -52,118 +52,125 @@ class Keeper:
         forget: Callable[[Uuid], None],
         rearranged: Callable[[PartitionId], None],
     ) -> None:
-        """*forget*: told of segments that readers see no more. *rearranged*: of partitions with others than before."""
-        self._survey = survey
+        """*forget* receives each segment that is no longer readable, *rearranged* each partition whose segments
+        changed."""
+        self._inventory = survey
         self._interval_s = interval_ms / 1000
         self._forget = forget
         self._rearranged = rearranged
-        self._shown: dict[Uuid, ArchivedTopic] = {}
-        self._news = News()
-        self._trouble: str | None = None
-        self._told_trouble: str | None = None
-        self._traps: tuple[str, ...] = ()
-        self._some = asyncio.Event()
-        self._failing = Doubling()
+        self._topics: dict[Uuid, ArchivedTopic] = {}
+        self._pending = News()
+        self._error: str | None = None
+        self._reported_error: str | None = None
+        self._config_warnings: tuple[str, ...] = ()
+        self._has_changes = asyncio.Event()
+        self._log_throttle = Doubling()
 
     @property
     def bucket(self) -> Bucket:
-        return self._survey.bucket
+        return self._inventory.bucket
 
     @property
     def owners(self) -> dict[str, int]:
-        """See `FleetFound`."""
+        """For each partition name, the id of the Kafka broker from which it was last archived."""
         return {
-            f"{self._shown[part.topic_id].name}-{part.partition}": head.node
-            for part, head in self._survey.heads.items()
-            if head.node is not None and part.topic_id in self._shown
+            f"{self._topics[part.topic_id].name}-{part.partition}": head.node
+            for part, head in self._inventory.heads.items()
+            if head.node is not None and part.topic_id in self._topics
         }
 
     async def open(self) -> tuple[ArchivedTopic, ...]:
-        """All topics. Raises StartRefused where nobody has ever written, RemoteUnavailable, DiskFull."""
-        await self._look()
-        if not self._shown and not self._survey.has_owner:
-            raise StartRefused(f"{self._survey.bucket.url} holds nothing that can be served: check --remote")
-        self._news = News()
-        self._some.clear()
-        self._say(self._survey.trouble)
-        return tuple(self._shown.values())
+        """Scan the bucket and return all topics.
+
+        Raises StartRefused if nothing was ever archived there, RemoteUnavailable or DiskFull.
+        """
+        await self._scan()
+        if not self._topics and not self._inventory.has_owner:
+            raise StartRefused(f"{self._inventory.bucket.url} contains no archived topics; check --remote")
+        self._pending = News()
+        self._has_changes.clear()
+        self._set_error(self._inventory.trouble)
+        return tuple(self._topics.values())
 
     async def catch_up(self) -> None:
-        """In the place of `open` where the broker does not wait for it: all topics are news. Raises as that."""
-        await self._look()
-        self._say(self._survey.trouble)
+        """Like `open`, but accept an empty bucket, and queue all topics as changes instead of returning them."""
+        await self._scan()
+        self._set_error(self._inventory.trouble)
 
     async def run(self, *, by_heads: bool = False) -> None:
-        """Raises what nobody expected. *by_heads*: see `Survey.look`; once a day all is listed all the same."""
-        a_day = max(1, round(_DAY_S / self._interval_s))
-        for looks in count():
-            if looks % a_day == 0:
+        """Rescan at the configured interval. Only unexpected errors are raised.
+
+        With *by_heads*, a scan relies on the partition heads to find changes, and lists all objects only once a day.
+        """
+        scans_per_day = max(1, round(_DAY_S / self._interval_s))
+        for scans in count():
+            if scans % scans_per_day == 0:
                 await asyncio.to_thread(self.tell_traps)
             await asyncio.sleep(self._interval_s)
             try:
-                await self._look(by_heads=by_heads and (looks + 1) % a_day > 0)
+                await self._scan(by_heads=by_heads and (scans + 1) % scans_per_day > 0)
             except TierdError as error:
-                self._has_failed(error)
+                self._on_scan_failed(error)
             else:
-                self._failing.well("look")
-                self._say(self._survey.trouble)
+                self._log_throttle.well("scan")
+                self._set_error(self._inventory.trouble)
 
     def tell_traps(self) -> None:
-        """In a thread: what is set on the bucket and takes objects away from readers."""
-        bucket = self._survey.bucket
+        """Log bucket settings, such as lifecycle rules, that make objects unavailable to readers. Blocking."""
+        bucket = self._inventory.bucket
         try:
-            facts = facts_of(bucket.store)
+            config = facts_of(bucket.store)
         except TierdError as error:
-            log.info("what is set on the bucket could not be read: %s", error)
+            log.info("cannot read the bucket's configuration: %s", error)
             return
-        found = () if facts is None else tuple(traps(facts, bucket.keys.prefix))
-        for line in found:
-            if line not in self._traps:
-                log.warning("bucket: %s", line)
-        self._traps = found
+        warnings = () if config is None else tuple(traps(config, bucket.keys.prefix))
+        for warning in warnings:
+            if warning not in self._config_warnings:
+                log.warning("bucket: %s", warning)
+        self._config_warnings = warnings
 
     async def news(self) -> tuple[tuple[ArchivedTopic, ...], tuple[Uuid, ...], str | None]:
-        """What has changed and what is gone since the last answer, and what is wrong now; waits for it."""
-        await self._some.wait()
-        self._told_trouble = self._trouble
-        topics, gone = self._news.take()
-        if not self._news.changed:
-            self._some.clear()
-        return topics, gone, self._trouble
+        """Wait for a change. Return the changed topics, the ids of removed topics, and the current error, if any."""
+        await self._has_changes.wait()
+        self._reported_error = self._error
+        topics, gone = self._pending.take()
+        if not self._pending.changed:
+            self._has_changes.clear()
+        return topics, gone, self._error
 
-    async def _look(self, *, by_heads: bool = False) -> None:
+    async def _scan(self, *, by_heads: bool = False) -> None:
         try:
-            topics = await asyncio.to_thread(self._survey.look, by_heads=by_heads)
+            topics = await asyncio.to_thread(self._inventory.look, by_heads=by_heads)
         finally:
-            changes = self._survey.changes()
+            changes = self._inventory.changes()
             for segment_id in changes.gone:
                 self._forget(segment_id)
             for part in changes.rearranged:
                 self._rearranged(part)
-        self._take(topics)
+        self._queue_changes(topics)
 
-    def _take(self, topics: dict[Uuid, ArchivedTopic]) -> None:
+    def _queue_changes(self, topics: dict[Uuid, ArchivedTopic]) -> None:
         for topic_id, topic in topics.items():
-            before = self._shown.get(topic_id)
+            before = self._topics.get(topic_id)
             if before != topic:
-                self._news.changed[topic_id] = topic
-                self._news.gone.discard(topic_id)
+                self._pending.changed[topic_id] = topic
+                self._pending.gone.discard(topic_id)
             if before is not None and before.name != topic.name:
-                self._news.renamed.add(topic_id)
-        for topic_id in self._shown.keys() - topics.keys():
-            self._news.changed.pop(topic_id, None)
-            self._news.gone.add(topic_id)
-        self._shown = topics
-        if self._news.changed or self._news.gone:
-            self._some.set()
+                self._pending.renamed.add(topic_id)
+        for topic_id in self._topics.keys() - topics.keys():
+            self._pending.changed.pop(topic_id, None)
+            self._pending.gone.add(topic_id)
+        self._topics = topics
+        if self._pending.changed or self._pending.gone:
+            self._has_changes.set()
 
-    def _has_failed(self, error: TierdError) -> None:
-        times = self._failing.failed("look")
+    def _on_scan_failed(self, error: TierdError) -> None:
+        times = self._log_throttle.failed("scan")
         if times is not None:
-            log.warning("the bucket could not be looked at", extra={"times": times, "why": str(error)})
-        self._say(f"what is new in the bucket is not shown: {error}")
+            log.warning("cannot scan the bucket", extra={"times": times, "why": str(error)})
+        self._set_error(f"cannot scan the bucket, so recent changes are not visible: {error}")
 
-    def _say(self, trouble: str | None) -> None:
-        self._trouble = trouble
-        if trouble != self._told_trouble:
-            self._some.set()
+    def _set_error(self, error: str | None) -> None:
+        self._error = error
+        if error != self._reported_error:
+            self._has_changes.set()

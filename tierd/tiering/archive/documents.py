@@ -17,8 +17,7 @@ T = TypeVar("T")
 
 @dataclass(slots=True)
 class Documents(Generic[T]):
-    """Parsed objects of one kind, by key. *read* may raise NotFound, or CorruptFile, in which case the previous value
-    is kept."""
+    """Parsed objects of one kind, by key. If *read* raises CorruptFile, the previous value is kept."""
 
     read: Callable[[str], T | None]
     unreadable: tuple[str, ...] = ()

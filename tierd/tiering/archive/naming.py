@@ -18,10 +18,8 @@ class Claimant:
 
 
 def names_of(topics: Iterable[Claimant]) -> dict[Uuid, str]:
-    """Give each name to the newest topic that had it, and name the others `<topic>.<id>`.
-
-    Internal topics also get the suffix, because the broker that serves the bucket needs those names for itself.
-    """
+    """Give each name to the newest topic that had it, and name the others `<topic>.<id>`. Internal topics also get the
+    suffix, because the broker that serves the bucket needs those names for itself."""
     names: dict[Uuid, str] = {}
     taken: set[str] = set()
     for candidate in sorted(topics, key=lambda candidate: (-candidate.newest_ms, candidate.topic_id)):

@@ -42,8 +42,7 @@ class Taken:
     rearranged: bool = False
     """Whether the visible segments changed other than by appending."""
     settled: tuple[tuple[int, int], ...] = ()
-    """Ascending offset ranges that no future writer will change: those below the log start offset, and those in
-    complete segments that the head lists."""
+    """Ascending offset ranges that no writer will change: below the log start, or in intact segments of the head."""
     head: Head | None = None
     for_now: bool = False
     """Whether something could not be read, so that the next scan must retry even if the listing is unchanged."""
@@ -68,10 +67,7 @@ class PartitionLook:
     catalog: Catalog
 
     def take(self, part: PartitionId, listed: Sequence[Found], head: Head | None, runs: Sequence[RunStart]) -> Taken:
-        """*listed* has all segments in the partition's folder; *runs* comes from the claims that name its topic.
-
-        Raises RemoteUnavailable.
-        """
+        """*listed* has the partition's segments, and *runs* comes from the claims. Raises RemoteUnavailable."""
         known = {row.remote.segment_id: row for row in self.catalog.segments(part)}
         rows = self._rows(listed, head, known)
         authoritative, history = self._select_authoritative(part, rows, head, runs)
@@ -125,8 +121,7 @@ class PartitionLook:
         return rows
 
     def _is_rewritten(self, row: CatalogSegment, found: Found) -> bool:
-        """Return whether the objects were rewritten, as by a bucket copy, or may have been moved to another encryption
-        key."""
+        """Return whether the objects were rewritten, as by a bucket copy, or may have a new encryption key."""
         log_info, indexes = found.objects[ObjectKind.LOG], found.objects[ObjectKind.INDEXES]
         if row.remote.key_id is not None and row.remote.key_id not in self.bucket.ring.ids:
             return True
@@ -141,8 +136,7 @@ class PartitionLook:
     def _select_authoritative(
         self, part: PartitionId, rows: dict[Uuid, CatalogSegment], head: Head | None, runs: Sequence[RunStart]
     ) -> tuple[list[CatalogSegment], History]:
-        """Return the authoritative segments in order, and their history. Heads and claims decide if present, otherwise
-        leader epochs."""
+        """Return the authoritative segments and their history, by heads and claims or else by leader epochs."""
         if head is None and not runs:
             last = newest(rows.values())
             history = History() if last is None else self._history(part, list(rows.values()), last)
@@ -157,8 +151,7 @@ class PartitionLook:
         return authoritative, History() if last is None else self._history(part, authoritative, last)
 
     def _history(self, part: PartitionId, rows: Sequence[CatalogSegment], last: CatalogSegment) -> History:
-        """Return the history recorded in *last*, from the log start to its end. It never changes, so the catalog caches
-        it."""
+        """Return the history that *last* records. It never changes, so the catalog caches it."""
         key, segment_id = f"epochs/{part}", str(last.remote.segment_id)
         cached = json.loads(self.catalog.get(key) or "{}")
         if cached.get("segment") == segment_id and "open_from" in cached:

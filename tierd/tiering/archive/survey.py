@@ -172,8 +172,7 @@ class Survey:
         }
 
     def _segments(self, only: Iterable[Head] | None) -> dict[PartitionId, list[Found]]:
-        """List the segments of all topics, or *only* of the given partitions, grouped by partition and in offset
-        order."""
+        """List the segments of all topics, or *only* of the given partitions, by partition and offset."""
         store, keys = self.bucket.store, self.bucket.keys
         if only is None:
             folders = [item for item in store.list_folders(keys.prefix) if keys.parse_topic_folder(item) is not None]
@@ -205,8 +204,7 @@ class Survey:
         return inventory
 
     def _record_offsets(self, part: PartitionId, topic: str, view: ArchivedPartition) -> None:
-        """Record the log start and end offsets in the catalog, so that `tierd status` works without a running
-        daemon."""
+        """Record the log start and end offsets in the catalog, for `tierd status` without a running daemon."""
         row = self.catalog.partition(part)
         if row is None:
             self.catalog.know(part, topic)

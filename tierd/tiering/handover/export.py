@@ -171,10 +171,8 @@ def make_values(
     threads: int,
     progress: Callable[[int], None],
 ) -> Made:
-    """Read every manifest and encode the records. Raises RemoteUnavailable.
-
-    *node_id* is recorded as the broker that deleted topics. *progress* receives the number of manifests read.
-    """
+    """Read every manifest and encode the records. Raises RemoteUnavailable. *node_id* is recorded as the broker that
+    deleted topics. *progress* receives the number of manifests read."""
     values: dict[int, list[bytes]] = defaultdict(list)
     unreadable: list[Unreadable] = []
     done = 0

@@ -103,10 +103,8 @@ def _framed(kind: int, *fields: bytes) -> bytes:
 
 
 def metadata_partition(part: PartitionId, partitions: int) -> int:
-    """Return the metadata partition for *part*, as Kafka's RemoteLogMetadataTopicPartitioner does.
-
-    It applies the producer's murmur2 hash to Java's hash of the topic id's low half, its high half and the partition.
-    """
+    """Return the metadata partition for *part*, as Kafka's RemoteLogMetadataTopicPartitioner does. It applies the
+    producer's murmur2 hash to Java's hash of the topic id's low half, its high half and the partition."""
     value = 1
     for component in (*reversed(_halves(part.topic_id)), part.partition):
         value = (31 * value + component) & _U32

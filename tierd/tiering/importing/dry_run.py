@@ -19,11 +19,8 @@ from tierd.tiering.importing.topic_ids import group_by_topic
 def plan_import(
     sources: Sources, open_bucket: Callable[[], Bucket], catalog: Catalog | None, disk: Disk, now_ms: int
 ) -> ImportReport:
-    """Read every segment that is not archived yet, so that the result predicts the import.
-
-    The bucket is read only for topics that the *catalog* of an earlier import knows under an assigned id. Raises
-    RemoteUnavailable.
-    """
+    """Read every segment that is not archived yet, so that the result predicts the import. The bucket is read only for
+    topics that the *catalog* of an earlier import knows under an assigned id. Raises RemoteUnavailable."""
     report = ImportReport(warnings=list(sources.warnings))
     known: dict[str, set[Uuid]] = {}
     for row in catalog.partitions() if catalog is not None else ():

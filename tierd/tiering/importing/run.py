@@ -78,10 +78,8 @@ async def run_import(
     identity: Identity,
     on_progress: Report,
 ) -> ImportReport:
-    """Import *sources*, then close the bucket and the catalog.
-
-    Raises StartRefused if the bucket has another owner, or holds a different history of a partition.
-    """
+    """Import *sources*, then close the bucket and the catalog. Raises StartRefused if the bucket has another owner, or
+    holds a different history of a partition."""
     tierer = Tierer(options, clock, bucket, catalog, Untouched(), disk=disk, ownership=_ImportOwnership)
     importer = _Importer(tierer, disk, ImportReport(warnings=list(sources.warnings)))
     progress = asyncio.ensure_future(importer.show_progress(on_progress))

@@ -89,10 +89,8 @@ class Workspace:
         return open_transactions(parse_snapshot(self._snapshot(offset)))
 
     def stage(self, upload: Upload, bucket: Bucket) -> tuple[Path, SegmentView] | None:
-        """Return the directory and segment to copy; None if the archive already has all of its records.
-
-        Raises CorruptFile, OSError, and what reading the bucket raises.
-        """
+        """Return the directory and segment to copy; None if the archive already has all of its records. Raises
+        CorruptFile, OSError, and what reading the bucket raises."""
         first = upload.sources[0]
         is_whole = (upload.start, upload.stop) == (first.base, first.next_base) and not upload.merge
         if is_whole and first.extent.valid_bytes == first.extent.file_bytes:
@@ -205,10 +203,8 @@ class _Batch(NamedTuple):
 
 
 def _merge(archived: Path, upload: Upload) -> list[ByteRange] | None:
-    """The batches of both sides in offset order; None if the source adds no record.
-
-    Raises CorruptFile, and TierdError if the two sides have different records at the same offset.
-    """
+    """The batches of both sides in offset order; None if the source adds no record. Raises CorruptFile, and TierdError
+    if the two sides have different records at the same offset."""
     old_batches = _batches([ByteRange(archived, 0, archived.stat().st_size)], upload.start)
     new_batches = _batches(upload.ranges, upload.start)
     old, new = next(old_batches, None), next(new_batches, None)

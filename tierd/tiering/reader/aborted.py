@@ -69,8 +69,7 @@ class TxnSegments:
         self._scanned: OrderedDict[PartitionId, _ScannedRange] = OrderedDict()
 
     async def after(self, part: PartitionId, base: int) -> list[int]:
-        """Return the ascending base offsets, from *base* on, of segments with a transaction index. Yields to the event
-        loop periodically."""
+        """Return the ascending base offsets, from *base* on, of the segments that have a transaction index."""
         scanned = self._scanned.get(part)
         if scanned is None or base < scanned.start:
             scanned = self._scanned[part] = _ScannedRange(base, base, array("q"), base)
@@ -106,12 +105,7 @@ class TxnSegments:
 
 
 async def collect(
-    first: RemoteSegment,
-    start: int,
-    stop: int,
-    locator: TxnSegments,
-    source: SegmentSource,
-    indexes: RemoteIndexes,
+    first: RemoteSegment, start: int, stop: int, locator: TxnSegments, source: SegmentSource, indexes: RemoteIndexes
 ) -> tuple[AbortedTxn, ...]:
     """Return the aborted transactions for offsets [start, stop), which begin in segment *first*."""
     collected, load = Collected(start, stop), indexes.aborted

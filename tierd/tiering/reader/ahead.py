@@ -77,8 +77,7 @@ class Streams:
 
 
 def window_bytes(full_bytes: int, cache_bytes: int, active: int) -> int:
-    """Return one reader's window. All *active* readers share half of the cache, so that they do not evict each other's
-    data."""
+    """Return one reader's window. The *active* readers share half of the cache, or they would evict each other."""
     return min(full_bytes, cache_bytes // (2 * max(1, active)))
 
 

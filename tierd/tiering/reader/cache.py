@@ -69,11 +69,8 @@ class DiskCache:
         return self.directory / name
 
     def write(self, name: str | Callable[[], str], pieces: Iterator[Buffer]) -> None:
-        """Atomically write *pieces* to the file *name*. A callable *name* is evaluated after the last piece.
-        Thread-safe.
-
-        Raises DiskFull and whatever *pieces* raises.
-        """
+        """Atomically write *pieces* to a file. A callable *name* is evaluated after the last piece. Thread-safe. Raises
+        DiskFull and whatever *pieces* raises."""
         tmp = self._tmp()
         fd = self._create(tmp)
         try:
@@ -101,7 +98,7 @@ class DiskCache:
             self.directory.mkdir(parents=True, exist_ok=True)
             return os.open(tmp, flags, 0o600)
 
-    def add(self, name: str, size_bytes: int, on_gone: Callable[[], None]) -> CacheFile:
+    def add(self, name: str, size_bytes: int, on_gone: Callable[[], None] = lambda: None) -> CacheFile:
         """Register a written file, evicting the least recently used idle files to make space for it."""
         file = CacheFile(name, size_bytes, on_gone)
         self._files[name] = file

@@ -45,11 +45,8 @@ class SegmentGone(CorruptFile):
 
 
 def memory_bytes(segment: RemoteSegment, extent: Extent) -> int:
-    """Return the memory needed to download *extent*.
-
-    A compressed or encrypted segment also needs the enclosing chunks and one decoded chunk. A plain extent with a known
-    end is streamed to disk.
-    """
+    """Return the memory needed to download *extent*. A compressed or encrypted segment also needs the enclosing chunks
+    and one decoded chunk. A plain extent with a known end is streamed to disk."""
     length = extent.range.length
     if segment.stored_bytes is not None:
         return 2 * (length + DEFAULT_CHUNK_BYTES)
@@ -86,19 +83,14 @@ class Fetcher:
         self._glacier_backoff = Frozen(clock)
 
     def extent(self, segment: RemoteSegment, extent: Extent) -> Fetched:
-        """Download, validate and cache *extent*.
-
-        Raises CorruptFile, SegmentGone, ObjectArchived, RemoteUnavailable, DiskFull.
-        """
+        """Download, check and cache *extent*. Raises CorruptFile, ObjectArchived, RemoteUnavailable, DiskFull."""
         return self._retry_if_corrupt(lambda: self._extent(segment, extent))
 
     def indexes(
         self, segment: RemoteSegment, parts: Sequence[ByteRange], parse: Callable[[list[bytes]], T], *, checked: bool
     ) -> tuple[list[bytes], T]:
-        """Download the ascending *parts* of the `.indexes` object, and return them with the result of *parse*.
-
-        If *checked* is true, their integrity is verified by `_get_verified`.
-        """
+        """Download the ascending *parts* of the `.indexes` object, and return them with the result of *parse*. If
+        *checked* is true, their integrity is verified by `_get_verified`."""
         span = ByteRange(parts[0].start, parts[-1].stop)
 
         def attempt() -> tuple[list[bytes], T]:
@@ -188,8 +180,7 @@ class Fetcher:
             return self._reads.run(segment, ObjectKind.LOG, request)
 
     def _large_batch(self, segment: RemoteSegment, start: int, head: memoryview) -> Fetched:
-        """Download the remainder of a batch that is larger than the requested range, of which *head* has been
-        received."""
+        """Download the rest of a batch that is larger than the requested range, which returned *head*."""
         header = parse_header(head, 0, segment.log_key)
         if start + header.size_bytes > segment.size_bytes or header.last_offset_delta < 0:
             raise CorruptFile(
@@ -220,8 +211,7 @@ class Fetcher:
         return fetched()
 
     def _read_log(self, segment: RemoteSegment, part: ByteRange) -> bytes | bytearray:
-        """Return the byte range *part* of the log. For a transformed segment, only the enclosing chunks are
-        downloaded."""
+        """Return the byte range *part* of the log. Of a transformed segment, only the enclosing chunks are read."""
         if segment.stored_bytes is None:
             return self._get(segment, ObjectKind.LOG, part)
         body = self._chunk_indexes.of(segment)
@@ -246,8 +236,7 @@ class Fetcher:
 
     @contextmanager
     def _committed_object(self, key: str, position: int) -> Iterator[None]:
-        """Wrap a GET of a committed object: apply the Glacier backoff, and raise SegmentGone if it is missing or
-        replaced."""
+        """Wrap a GET: apply the Glacier backoff, and raise SegmentGone if the object is missing or replaced."""
         try:
             with self._glacier_backoff.asking(key):
                 yield

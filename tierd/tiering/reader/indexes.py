@@ -166,7 +166,7 @@ class RemoteIndexes:
             return parse(b"")
         for name, size_bytes in files:
             if self._cache.get(name) is None:
-                self._cache.add(name, size_bytes, _nothing)
+                self._cache.add(name, size_bytes)
         return loaded
 
     async def _from_file(self, file: CacheFile, parse: Callable[[bytes], _Loaded]) -> _Loaded | None:
@@ -214,11 +214,7 @@ class RemoteIndexes:
 
 def _parts(segment: RemoteSegment) -> list[tuple[Part, ByteRange | None]]:
     layout = segment.layout
-    return [
-        (Part.OFFSET, layout.offset),
-        (Part.TIMESTAMP, layout.timestamp),
-        (Part.TRANSACTION, layout.transaction),
-    ]
+    return [(Part.OFFSET, layout.offset), (Part.TIMESTAMP, layout.timestamp), (Part.TRANSACTION, layout.transaction)]
 
 
 def is_index_name(name: str) -> bool:
@@ -227,10 +223,6 @@ def is_index_name(name: str) -> bool:
 
 def _name(segment_id: Uuid, part: Part) -> str:
     return f"{segment_id}.{part}"
-
-
-def _nothing() -> None:
-    """Index files need no cleanup when they leave the cache."""
 
 
 def _read(fd: int, size_bytes: int, parse: Callable[[bytes], _Loaded]) -> _Loaded | None:

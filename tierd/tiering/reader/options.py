@@ -8,8 +8,7 @@ from tierd.config.topic import MIB
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReaderOptions:
     first_bytes: int = MIB // 4
-    """The size of a new reader's first range. It is small to keep first-byte latency low, and the reader may not
-    return."""
+    """The size of a new reader's first range. It is small for low first-byte latency; the reader may not return."""
     stretch_bytes: int = 2 * MIB
     """A range may grow to this size to reach a known batch boundary or the end of a small segment, saving a request."""
     range_bytes: int = 16 * MIB

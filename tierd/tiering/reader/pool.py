@@ -60,7 +60,7 @@ class ExtentPool:
         overlaps = slots.at(name.start) is not None or (slots.map.next_start(name.start) or name.stop) < name.stop
         if size_bytes != name.stop - name.start or overlaps:
             return False
-        slot = slots.begin(Extent(_range(name), open_end=False))
+        slot = slots.begin(Extent(ByteRange(name.start, name.stop), open_end=False))
         self._complete(slots, slot, name, None)
         return True
 
@@ -100,8 +100,7 @@ class ExtentPool:
                 at_least = max(at_least, slot.stop)
 
     async def _boundaries(self, segment: RemoteSegment, offset: int) -> Boundaries:
-        """Return the batch boundaries. A first read at the segment start does not wait for the index, but prefetches
-        it."""
+        """Return the batch boundaries. A first read at the segment start prefetches the index without waiting."""
         if offset > segment.base or self.slots(segment.segment_id):
             return await self._indexes.boundaries(segment)
         self._indexes.begin(segment)
@@ -221,7 +220,3 @@ def _validate_file(fd: int, file: CacheFile, slot: Slot) -> BatchTable | None:
         return None
     whole = table is not None and (table.length, table.next_offset) == (file.size_bytes, slot.next_offset)
     return table if whole else None
-
-
-def _range(name: ExtentName) -> ByteRange:
-    return ByteRange(name.start, name.stop)

@@ -68,10 +68,8 @@ class RemoteReader:
         ring: KeyRing = NO_KEYS,
         passes: Callable[[PartitionId, int, int], bool] = lambda *_: False,
     ) -> None:
-        """Use *directory* exclusively as the cache, and reuse the files of an earlier run.
-
-        *passes* returns whether reads may skip the offsets [start, stop) that no segment has.
-        """
+        """Use *directory* exclusively as the cache, and reuse the files of an earlier run. *passes* returns whether
+        reads may skip the offsets [start, stop) that no segment has."""
         self._is_skippable_gap = passes
         self._options = options = options or ReaderOptions()
         self._source = source
@@ -127,7 +125,9 @@ class RemoteReader:
             self._advance_stream(part, offset, stop, stream, response)
             aborted: tuple[AbortedTxn, ...] = ()
             if committed:
-                aborted = await self._aborted(found.segment, offset, response.next_offset)
+                aborted = await collect(
+                    found.segment, offset, response.next_offset, self._txn_segments, self._source, self._indexes
+                )
         except BaseException:
             self._release(response.files)
             raise
@@ -191,8 +191,7 @@ class RemoteReader:
         return None
 
     def _segment_at(self, part: PartitionId, offset: int) -> RemoteSegment | None:
-        """Return the segment with *offset*, or None past the end. At a gap, skip it if allowed, or raise
-        CorruptFile."""
+        """Return the segment with *offset*, or None past the end. A gap is skipped if allowed, else CorruptFile."""
         segment = self._source.covering(part, offset)
         if segment is None and (segment := self._source.next_after(part, offset)) is not None:
             if self._options.pass_gaps or self._is_skippable_gap(part, offset, segment.base):
@@ -205,8 +204,7 @@ class RemoteReader:
         return segment
 
     def _gather(self, found: _ReadStart, max_bytes: int, stop: int) -> _Response:
-        """Collect cached batches from *found* on, up to the limits. This never awaits, so nothing is evicted
-        meanwhile."""
+        """Collect cached batches from *found* on. This never awaits, so nothing is evicted meanwhile."""
         response = _Response(found.segment)
         slot: Slot | None = found.slot
         table: BatchTable | None = found.table
@@ -255,10 +253,8 @@ class RemoteReader:
     def _advance_stream(
         self, part: PartitionId, offset: int, stop: int, stream: Stream | None, response: _Response
     ) -> None:
-        """Record the reader's next position, and read ahead if it is sequential.
-
-        A reader that has reached *stop* continues in the local log, so its share of the cache is released.
-        """
+        """Record the reader's next position, and read ahead if it is sequential. A reader that has reached *stop*
+        continues in the local log, so its share of the cache is released."""
         if response.next_offset >= stop:
             self._streams.ended(part, offset)
             return
@@ -309,9 +305,6 @@ class RemoteReader:
             yield SegmentState(segment, self._indexes.boundaries_now(segment), slots.map)
             segment = self._next_nonempty(segment)
 
-    async def _aborted(self, first: RemoteSegment, start: int, stop: int) -> tuple[AbortedTxn, ...]:
-        return await collect(first, start, stop, self._txn_segments, self._source, self._indexes)
-
     def _release(self, files: list[CacheFile]) -> None:
         for file in files:
             self._cache.unpin(file)
@@ -325,10 +318,6 @@ class RemoteReader:
             else:
                 is_usable = is_index_name(name)
                 if is_usable:
-                    self._cache.add(name, size_bytes, _nothing)
+                    self._cache.add(name, size_bytes)
             if not is_usable:
                 self._cache.path(name).unlink()
-
-
-def _nothing() -> None:
-    """Index files need no cleanup when they leave the cache."""

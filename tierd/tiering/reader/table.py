@@ -73,10 +73,8 @@ class BatchTable:
         return number if number < len(self.nexts) else None
 
     def cut(self, number: int, max_bytes: int, stop: int, *, whole_first: bool) -> Cut | None:
-        """Return the batches from *number* on that fit into *max_bytes* and start before offset *stop*, or None.
-
-        With *whole_first*, the first batch is included regardless of its size.
-        """
+        """Return the batches from *number* on that fit into *max_bytes* and start before offset *stop*, or None. With
+        *whole_first*, the first batch is included regardless of its size."""
         position = self.position(number)
         end = bisect_right(self.stops, position + max_bytes)
         if whole_first:
@@ -117,15 +115,12 @@ class Walker:
         return piece
 
     def table(self) -> BatchTable | None:
-        """Return the table of the complete batches so far. The caller decides whether a partial last batch is an
-        error."""
+        """Return the table of the complete batches so far. A partial last batch is for the caller to detect."""
         return BatchTable(self._bases, self._nexts, self._stops) if self._bases else None
 
     def _add_complete_batches(self, piece: memoryview, at: int) -> int:
-        """Fast path: add the complete v2 batches in *piece* from *at* on, and return where they end.
-
-        Anything else, including errors, is left to the stream.
-        """
+        """Fast path: add the complete v2 batches in *piece* from *at* on, and return where they end. Anything else,
+        including errors, is left to the stream."""
         size, floor, ceiling, here = len(piece), self._floor, self._ceiling, self._stop - at
         bases, nexts, stops = self._bases, self._nexts, self._stops
         while at + HEADER_BYTES <= size:
@@ -152,10 +147,8 @@ class Walker:
 
 
 def walk(data: memoryview, where: str, at: int, *, floor: int, ceiling: int) -> BatchTable | None:
-    """Validate the complete batches in *data*, which starts at byte *at* of object *where*.
-
-    Return None if there is none. The caller detects a partial last batch through `length`. Raises CorruptFile.
-    """
+    """Validate the complete batches in *data*, which starts at byte *at* of object *where*. Return None if there is
+    none. The caller detects a partial last batch through `length`. Raises CorruptFile."""
     builder = Walker(where, at, floor=floor, ceiling=ceiling)
     builder.feed(data)
     return builder.table()

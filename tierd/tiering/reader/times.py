@@ -36,10 +36,8 @@ Scan = Callable[[int, str, BatchTable, int], T | None]
 
 @dataclass(slots=True)
 class _HiddenTimes:
-    """The hidden timestamps (record timestamps that batch headers lack) in the part of a segment that has been read.
-
-    A search that times out keeps its progress here, and the client's retry continues it.
-    """
+    """The hidden timestamps (record timestamps that batch headers lack) in the part of a segment that has been read. A
+    search that times out keeps its progress here, and the client's retry continues it."""
 
     next_offset: int
     """Batches below this offset have been read."""
@@ -93,10 +91,8 @@ class TimeLookups:
         return None
 
     async def largest(self, part: PartitionId, start: int, stop: int) -> TimestampOffset | None:
-        """The earliest record with offset in [start, stop) that has the largest timestamp there.
-
-        This needs no request unless a segment has no timestamp at all in its manifest.
-        """
+        """The earliest record with offset in [start, stop) that has the largest timestamp there. This needs no request
+        unless a segment has no timestamp at all in its manifest."""
         segments = await self._segments(part, start, stop)
         undated = [segment for segment in segments if not segment.largest_timestamp_ms]
         if undated:
@@ -124,10 +120,8 @@ class TimeLookups:
         return hidden_ms if segment.largest_timestamp_ms is None else max(hidden_ms, segment.largest_timestamp_ms)
 
     async def _check_dated(self, segments: list[RemoteSegment], checks: dict[int, Check]) -> None:
-        """Run the checks of segments that have a timestamp in their manifest, concurrently.
-
-        These rarely find anything, so an unreadable or slow segment does not fail the search.
-        """
+        """Run the checks of segments that have a timestamp in their manifest, concurrently. These rarely find anything,
+        so an unreadable or slow segment does not fail the search."""
 
         async def check(segment: RemoteSegment) -> None:
             try:
@@ -185,10 +179,8 @@ class TimeLookups:
         )
 
     async def _is_confirmed(self, segment: RemoteSegment, timestamp_ms: int, offset: int) -> bool:
-        """Whether the batch at *offset* has the timestamp that a time index entry records for it.
-
-        A checksum does not cover corruption from before the upload, and Aiven's plugin records none.
-        """
+        """Whether the batch at *offset* has the timestamp that a time index entry records for it. A checksum does not
+        cover corruption from before the upload, and Aiven's plugin records none."""
 
         def compare(fd: int, name: str, table: BatchTable, number: int) -> bool:
             header, _ = next(_batches(fd, table, number, segment.next_base, name))

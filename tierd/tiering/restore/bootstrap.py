@@ -37,9 +37,7 @@ class BootTopic:
 
 def with_topics(raw: bytes, where: str, node_id: int, directory_id: Uuid, topics: Sequence[BootTopic]) -> bytes:
     """Return the file *raw* with its topics replaced by *topics*. Raises CorruptFile if it is not a bootstrap file.
-
-    Each partition gets one replica, in *directory_id* on *node_id*.
-    """
+    Each partition gets one replica, in *directory_id* on *node_id*."""
     batches = [(header, raw[at : at + header.size_bytes]) for at, header in walk(raw, where)]
     if len(batches) < 2 or not (batches[0][0].control and batches[-1][0].control):
         raise CorruptFile(

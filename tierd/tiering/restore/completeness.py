@@ -15,10 +15,8 @@ from tierd.tiering.verify.verdicts import Finding
 
 
 def find_missing_offsets(directory: Path, plan: PartitionPlan) -> Iterator[Finding]:
-    """Scan the segments in *directory* whose record count is too low or unknown. Raises OSError.
-
-    The restored files are read, not the bucket, so that a resumed restore also covers the segments of earlier runs.
-    """
+    """Scan the segments in *directory* whose record count is too low or unknown. Raises OSError. The restored files are
+    read, not the bucket, so that a resumed restore also covers the segments of earlier runs."""
     for prefix in plan.pieces:
         if prefix.segment.segment_id not in plan.complete and (directory / names.log_file(prefix.base)).exists():
             yield from judge_coverage(_measure(directory, prefix), plan.evidence, prefix.segment.segment_id)

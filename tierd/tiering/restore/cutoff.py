@@ -18,9 +18,7 @@ from tierd.tiering.restore.pieces import Piece
 
 def cut_off(disk: Disk, path: Path, prefix: Piece, files: IndexFiles, producers: Producers) -> dict[Suffix, bytes]:
     """Durably truncate the validated segment at *path* to *prefix*, and return the contents of its other files.
-
-    *producers* is the producer state at the start of the segment. Raises CorruptFile, DiskFull, OSError.
-    """
+    *producers* is the producer state at the start of the segment. Raises CorruptFile, DiskFull, OSError."""
     position, latest_ms, latest_offset = 0, -1, prefix.base
     with path.open("rb", buffering=0) as reader:
         scan = SegmentScan(pread(reader.fileno()), path.stat().st_size, prefix.base, str(path))

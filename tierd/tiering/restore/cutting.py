@@ -156,9 +156,7 @@ class Cutting:
 
     def _scan(self, state: _PartitionState, at: int, required: bool) -> None:
         """Scan one segment. An unreadable one is an error if it is *required*, that is, if it may contain the cut.
-
-        Other unreadable segments will not be restored, so they do not affect the cut.
-        """
+        Other unreadable segments will not be restored, so they do not affect the cut."""
         prefix, producers = state.pieces[at], list[ProducerEntry]()
         try:
             producers = producers_before(self.bucket, state.pieces, at).entries()
@@ -210,8 +208,7 @@ class Cutting:
         ]
 
     def _needed_after_cut(self, state: _PartitionState) -> list[int]:
-        """Return the next segment after the cut that may have the marker of a transaction that another partition
-        keeps."""
+        """Return the next segment after the cut that may end a transaction which another partition keeps."""
         if state.cut >= state.plan.log_end:
             return []
         for at in range(state.cut_index, len(state.pieces)):
@@ -241,8 +238,7 @@ class Cutting:
         return found
 
     def _needed_before_cut(self, state: _PartitionState, split: Mapping[int, int]) -> Iterable[int]:
-        """Yield the segments before the cut that may have part of a transaction that is cut off in another
-        partition."""
+        """Yield the segments before the cut that may hold part of a transaction that is cut off elsewhere."""
         for at, prefix in enumerate(state.pieces[: state.cut_index + 1]):
             latest_ms = prefix.segment.largest_timestamp_ms
             if at in state.scans or latest_ms is None:

@@ -21,10 +21,8 @@ EPOCH = 0
 
 
 def make_partition(disk: Disk, root: Path, name: TopicPartition, topic_id: Uuid, batches: Sequence[bytes]) -> int:
-    """Durably create the partition in *root* from *batches*, which start at offset 0, and return its log end offset.
-
-    A directory from an earlier run is kept. Raises DiskFull, OSError.
-    """
+    """Durably create the partition in *root* from *batches*, which start at offset 0, and return its log end offset. A
+    directory from an earlier run is kept. Raises DiskFull, OSError."""
     folder, final = under_way(root, name, topic_id), root / partition_directory(name)
     if final.exists():
         return end_of(final / log_file(0), 0)

@@ -35,10 +35,8 @@ class Clamped:
 
 
 def find_groups(bucket: Bucket, until_ms: int | None) -> GroupFile | None:
-    """Return the newest backup taken by *until_ms*, or else the oldest one, whose later commits will be clamped.
-
-    Return None if the bucket has no valid backup. Raises NewerFormat, RemoteUnavailable.
-    """
+    """Return the newest backup taken by *until_ms*, or else the oldest one, whose later commits will be clamped. Return
+    None if the bucket has no valid backup. Raises NewerFormat, RemoteUnavailable."""
     last = None
     for file in _files(bucket):
         last = file
@@ -62,10 +60,8 @@ def _files(bucket: Bucket) -> Iterator[GroupFile]:
 
 
 def clamp(file: GroupFile, plan: Plan, ids: Mapping[Uuid, Uuid], now_ms: int) -> Clamped:
-    """Map the offsets in *file* to the restored partitions. *ids* maps source topic ids to restored ones.
-
-    The commit time becomes *now_ms*, so that the offsets do not expire before the group can reconnect.
-    """
+    """Map the offsets in *file* to the restored partitions. *ids* maps source topic ids to restored ones. The commit
+    time becomes *now_ms*, so that the offsets do not expire before the group can reconnect."""
     by_id = {(entry.source.topic_id, entry.name.partition): entry for entry in plan.partitions}
     by_name = {(entry.name.topic, entry.name.partition): entry for entry in plan.partitions}
     groups, set_back, dropped = list[GroupOffsets](), 0, 0

@@ -99,7 +99,6 @@ def keep(disk: Disk, path: Path, journal: Journal) -> None:
 
 def _random_id() -> Uuid:
     """Like Kafka, avoid ids that start with a dash, because they would be parsed as command-line options."""
-    while True:
-        found = Uuid(os.urandom(ID_BYTES))
-        if not str(found).startswith("-"):
-            return found
+    while str(topic_id := Uuid(os.urandom(ID_BYTES))).startswith("-"):
+        pass
+    return topic_id

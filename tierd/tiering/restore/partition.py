@@ -33,6 +33,7 @@ from tierd.storage.names import (
 from tierd.storage.txnindex import encode_txn_index, parse_txn_index
 from tierd.tiering.gaps import holes
 from tierd.tiering.restore.plan import PartitionPlan
+from tierd.tiering.verify.facts import LOST_IN_SOURCE
 from tierd.tiering.verify.verdicts import Finding, Verdict
 
 
@@ -108,8 +109,7 @@ class Folder:
         disk.fsync_dir(self.root)
 
     def _abort_open_transactions(self, disk: Disk, base: int, stop: int, following: int) -> None:
-        """Mark the transactions that are open at the gap [stop, following) as aborted, in the index of segment
-        *base*."""
+        """Mark the transactions that are open at the gap [stop, following) as aborted, in segment *base*."""
         snapshot, index = (
             self.path / segment_file(stop, Suffix.SNAPSHOT),
             self.path / segment_file(base, Suffix.TXN_INDEX),
@@ -163,8 +163,7 @@ class Folder:
                 is_accepted = not holes(spans, at, base)
                 found.append(Lost(at, base, "; ".join(reasons) or "no segment has these offsets", is_accepted))
             at = max(at, next_base)
-        reason = "these offsets were already missing from the source log when it was copied"
-        return [*found, *(Lost(*span, reason, not holes(spans, *span)) for span in self.plan.lost_end)]
+        return [*found, *(Lost(*span, LOST_IN_SOURCE, not holes(spans, *span)) for span in self.plan.lost_end)]
 
 
 def _log_sizes(folder: Path) -> dict[int, int]:

@@ -47,16 +47,14 @@ def piece_below(bucket: Bucket, segment: RemoteSegment, stop: int) -> Piece:
 
 
 def snapshot_at_end(bucket: Bucket, segment: RemoteSegment) -> list[ProducerEntry]:
-    """Return the producer state at the end of the segment; empty if none was stored. Raises what `remote_batches`
-    raises."""
+    """Return the producer state at the end of the segment, if one was stored. Raises as `remote_batches` does."""
     if not segment.layout.producer_snapshot.length:
         return []
     return parse_snapshot(read_seed(bucket, segment).snapshot, segment.indexes_key)
 
 
 def producers_before(bucket: Bucket, prefixes: Sequence[Piece], at: int) -> Producers:
-    """Return the producer state at the start of `prefixes[at]`; empty after a gap. Raises what `remote_batches`
-    raises."""
+    """Return the producer state at the start of `prefixes[at]`; empty after a gap. Raises as `remote_batches` does."""
     earlier = [number for number in range(at) if prefixes[number].segment.size_bytes]
     if not earlier or not _are_contiguous(prefixes[earlier[-1] : at + 1]):
         return Producers()

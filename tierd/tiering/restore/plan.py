@@ -127,11 +127,8 @@ class Plan:
 
 
 def make_plan(inventory: Survey, wanted: Sequence[str]) -> Plan:
-    """Plan the restore of the *wanted* topics, or of all topics if *wanted* is empty.
-
-    Raises UsageError for an unknown topic, StartRefused for an empty bucket, WrongBucket, RemoteUnavailable,
-    KeyMissing, DiskFull.
-    """
+    """Plan the restore of the *wanted* topics, or of all topics if *wanted* is empty. Raises UsageError for an unknown
+    topic, StartRefused for an empty bucket, WrongBucket, RemoteUnavailable, KeyMissing, DiskFull."""
     found = {topic.name: topic for topic in inventory.look().values()}
     url = inventory.bucket.url
     if not found:
@@ -176,11 +173,8 @@ def _partitions(inventory: Survey, topic: ArchivedTopic) -> Iterator[PartitionPl
 
 
 def _prefixes(bucket: Bucket, segments: Sequence[RemoteSegment]) -> Iterator[Piece]:
-    """Yield non-overlapping prefixes of *segments*.
-
-    Replicas roll their segments at different offsets, so the bucket may have overlapping segments with identical
-    records. The overlap is taken from the later segment.
-    """
+    """Yield non-overlapping prefixes of *segments*. Replicas roll their segments at different offsets, so the bucket
+    may have overlapping segments with identical records. The overlap is taken from the later segment."""
     for before, after in pairwise(segments):
         if after.base >= before.next_base:
             yield whole(before)

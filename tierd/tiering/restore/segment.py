@@ -21,8 +21,7 @@ from tierd.tiering.verify.verdicts import Verdict
 
 
 def is_made(folder: Path, prefix: Piece) -> bool:
-    """Return whether an earlier run restored the segment. The `.log` is named only when all is validated and
-    durable."""
+    """Return whether an earlier run restored the segment. The `.log` gets its name only when that is complete."""
     path = folder / log_file(prefix.base)
     return path.exists() and path.stat().st_size == prefix.size_bytes
 
@@ -104,8 +103,7 @@ def _contents(files: IndexFiles) -> dict[Suffix, bytes]:
 
 
 def _install_files(disk: Disk, folder: Path, prefix: Piece, contents: dict[Suffix, bytes]) -> None:
-    """Write *contents* and rename all files into place, the `.log` last. It already exists unless it is in
-    *contents*."""
+    """Write *contents* and rename all files into place. The `.log` is last; it may be written already."""
     names = {suffix: _name(prefix, suffix) for suffix in (*contents, Suffix.LOG)}
     for suffix, raw in contents.items():
         disk.write_new(folder / (names[suffix] + TMP), raw)

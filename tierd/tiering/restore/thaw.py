@@ -47,10 +47,8 @@ class Thawed:
 
 
 def thaw(bucket: Bucket, topics: Sequence[str], *, days: int, tier: str, dry: bool) -> list[Thawed]:
-    """Request a restore of the archived objects of *topics*, or of all topics. No object is requested twice.
-
-    Raises UsageError if the store has no archive storage classes, RequestRefused, RemoteUnavailable.
-    """
+    """Request a restore of the archived objects of *topics*, or of all topics. No object is requested twice. Raises
+    UsageError if the store has no archive storage classes, RequestRefused, RemoteUnavailable."""
     store = freezing(bucket.store)
     if store is None:
         raise Usage(f"{bucket.url} is not an S3 bucket, so it has no archived objects to thaw")

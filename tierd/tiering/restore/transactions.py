@@ -47,10 +47,7 @@ class Transaction:
 
 def settle(cuts: Mapping[Part, int], logs: Mapping[Part, Sequence[Transaction]]) -> dict[Part, int]:
     """Return the highest offsets at or below *cuts* at which no transaction is open, or complete in only some
-    partitions.
-
-    *logs* lists each transaction of a partition once.
-    """
+    partitions. *logs* lists each transaction of a partition once."""
     result = dict(cuts)
     open_ranges = {part: _OpenRanges(txns) for part, txns in logs.items()}
     shared = _group_by_producer_epoch(logs)
@@ -140,8 +137,7 @@ def _without_skewed_times(logs: dict[Part, list[Transaction]]) -> dict[Part, lis
 
 
 def _cut_everywhere(cuts: dict[Part, int], logs: Mapping[Part, _EpochTransactions]) -> None:
-    """Lower *cuts* so that a transaction cut off in one partition is cut off in all. *logs* covers one producer
-    epoch."""
+    """Lower *cuts* so that a transaction cut off in one partition is cut off in all, for one producer epoch."""
     for part, own in logs.items():
         for txn in own.newly_cut(cuts[part]):
             for other, theirs in logs.items():

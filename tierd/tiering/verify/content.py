@@ -46,8 +46,7 @@ class Told:
 
 
 class Pieces:
-    """Adapts a stream of pieces to the positional reads of a SegmentScan. Data before the read position is
-    discarded."""
+    """Adapts a stream of pieces to the positional reads of a SegmentScan, discarding the data that was passed."""
 
     def __init__(self, pieces: Iterator[bytes | bytearray]) -> None:
         self._pieces = pieces
@@ -57,10 +56,7 @@ class Pieces:
         """Whether the stream itself raised an error, so that no more data follows."""
 
     def read(self, position: int, length: int) -> memoryview:
-        """Return *length* bytes at *position*, or fewer at the end. Positions must not decrease.
-
-        Raises CorruptFile if the stream does.
-        """
+        """Return up to *length* bytes at *position*, which must not decrease. Raises CorruptFile if the stream does."""
         while self._at + len(self._buffer) < position + length:
             try:
                 piece = next(self._pieces, None)
@@ -241,8 +237,7 @@ class _Indexes:
                 self._report(f"{name}: {error}", verdict=verdict)
 
     def compare(self, result: _ScanResult) -> None:
-        """Compare the indexes with the batches. This is skipped after a corrupt batch, because the scan is
-        incomplete."""
+        """Compare the indexes with the batches, unless a corrupt batch left the scan incomplete."""
         if result.is_complete:
             self._compare_offsets(result)
             self._compare_times(result)

@@ -111,10 +111,8 @@ def judge_coverage(coverage: Coverage, evidence: LossEvidence, segment_id: Uuid)
 def judge_count(
     span: Span, records: int | None, evidence: LossEvidence, segment_id: Uuid, *, index_proves_loss: bool = False
 ) -> list[Finding]:
-    """Report missing offsets of the segment over *span* from its recorded number of *records* (None: unknown).
-
-    The count does not tell which offsets are missing, so most findings cover the whole segment.
-    """
+    """Report missing offsets of the segment over *span* from its recorded number of *records* (None: unknown). The
+    count does not tell which offsets are missing, so most findings cover the whole segment."""
     base, stop = span
     start = max(base, evidence.log_start)
     if records is not None and records >= stop - base:

@@ -16,6 +16,8 @@ from tierd.tiering.choice import Lineage, RunStart, choose
 from tierd.tiering.rows import CatalogSegment
 from tierd.tiering.verify.verdicts import Finding, Verdict
 
+LOST_IN_SOURCE = "these offsets were already missing from the source log when it was copied"
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Seen:
@@ -90,10 +92,8 @@ class Judged:
 
 
 def judge(listing: PartitionFacts, committed: Span | None = None) -> Judged:
-    """Select the authoritative segments by the same rule as readers, and check them as a sequence.
-
-    *committed* is the offset range that the owner's catalog listed before the bucket was read.
-    """
+    """Select the authoritative segments by the same rule as readers, and check them as a sequence. *committed* is the
+    offset range that the owner's catalog listed before the bucket was read."""
     head = listing.head
     by_id = {segment.row.remote.segment_id: segment for segment in listing.segments}
     lineage = Lineage.of(head, listing.runs, (segment_id for segment_id, segment in by_id.items() if segment.missing()))
@@ -123,18 +123,13 @@ def _check_objects(segments: Sequence[Seen], start: int) -> Iterator[Finding]:
 
 
 def _check_gaps(segments: Sequence[Seen], start: int | None, stop: int | None, *, has_head: bool) -> Iterator[Finding]:
-    """Report offsets that no segment covers.
-
-    Only the head records empty ranges. If it does not list the following segment yet, the range may still turn out to
-    be empty, so it is only a warning.
-    """
+    """Report offsets that no segment covers. Only the head records empty ranges. If it does not list the following
+    segment yet, the range may still turn out to be empty, so it is only a warning."""
     if start is None or stop is None:
         return
     at = start
-    for base, next_base, is_in_head in [
-        *((segment.base, segment.next_base, segment.entry is not None) for segment in segments),
-        _end(stop),
-    ]:
+    ranges = [(segment.base, segment.next_base, segment.entry is not None) for segment in segments]
+    for base, next_base, is_in_head in [*ranges, (stop, stop, True)]:
         if base > at and (is_in_head or not has_head):
             yield Finding(Verdict.FAILURE, at, base, "no segment has these offsets")
         elif base > at:
@@ -147,16 +142,7 @@ def _lost_after(head: Head | None, end: int) -> Iterator[Finding]:
     """An import can find a loss right after the last record that it archives."""
     for start, stop in head.lost if head is not None else ():
         if stop > end:
-            yield Finding(
-                Verdict.FAILURE,
-                max(start, end),
-                stop,
-                "these offsets were already missing from the source log when it was copied",
-            )
-
-
-def _end(stop: int) -> tuple[int, int, bool]:
-    return stop, stop, True
+            yield Finding(Verdict.FAILURE, max(start, end), stop, LOST_IN_SOURCE)
 
 
 def _check_epochs(segments: Sequence[Seen]) -> Iterator[Finding]:
@@ -181,8 +167,7 @@ def _check_epochs(segments: Sequence[Seen]) -> Iterator[Finding]:
 def _check_unparsable(
     listing: PartitionFacts, segments: Sequence[Seen], start: int | None, copied_to: int | None
 ) -> Iterator[Finding]:
-    """Report a corrupt head and corrupt manifests. A manifest is only a warning if another segment covers its
-    offsets."""
+    """Report a corrupt head and corrupt manifests. The latter are warnings if other segments have their offsets."""
     for segment in listing.unread:
         if start is not None and segment.base < start:
             continue

@@ -9,7 +9,7 @@ from tierd.remote.archive_id import Archive, read_archive
 from tierd.remote.errors import NotFound
 from tierd.remote.extras import SegmentExtras, from_metadata
 from tierd.remote.heads import list_heads, read_head
-from tierd.remote.keys import Keys, ObjectKind, SegmentName, SegmentObject
+from tierd.remote.keys import Keys, ObjectKind, SegmentName
 from tierd.remote.manifest import Manifest, parse_manifest
 from tierd.remote.open import Bucket
 from tierd.remote.owner import OwnerClaim, claimed_epochs, read_claim
@@ -17,7 +17,7 @@ from tierd.remote.pages import HeadEntry
 from tierd.remote.store import ObjectInfo
 from tierd.remote.topics import TopicFile, list_topic_keys, read_topic
 from tierd.tiering.choice import RunStart
-from tierd.tiering.intake import named_row
+from tierd.tiering.intake import list_segments, named_row
 from tierd.tiering.verify.facts import PartitionFacts, Seen, Unread
 
 
@@ -105,10 +105,7 @@ def _list_partitions(bucket: Bucket) -> Iterator[Place]:
 
 
 def read_facts(bucket: Bucket, partition_key: Place, claims: Sequence[OwnerClaim]) -> PartitionFacts:
-    """Read a partition's head, list its objects, and read the manifests of the segments that the head lacks.
-
-    Raises RemoteUnavailable.
-    """
+    """Read a partition's head, its listing, and the manifests that the head lacks. Raises RemoteUnavailable."""
     store, keys = bucket.store, bucket.keys
     head, problem = None, None
     try:
@@ -116,11 +113,11 @@ def read_facts(bucket: Bucket, partition_key: Place, claims: Sequence[OwnerClaim
         head = None if stored is None else stored.head
     except CorruptFile as error:
         problem = str(error)
-    listed = _list(bucket, partition_key)
+    folder = keys.partition_folder(partition_key.topic, partition_key.topic_id, partition_key.partition)
     entries = {entry.segment_id: entry for entry in head.entries} if head is not None else {}
     segments, corrupt = [], []
-    for name, objects in listed.items():
-        found = _describe_segment(bucket, name, objects, entries.pop(name.segment_id, None))
+    for listed in list_segments(store, keys, folder):
+        found = _describe_segment(bucket, listed.name, listed.objects, entries.pop(listed.name.segment_id, None))
         segments += [found] if isinstance(found, Seen) else []
         corrupt += [found] if isinstance(found, Unread) else []
     segments += [_segment_without_objects(keys, partition_key, entry) for entry in entries.values()]
@@ -134,16 +131,6 @@ def read_facts(bucket: Bucket, partition_key: Place, claims: Sequence[OwnerClaim
         unread=tuple(corrupt),
         runs=tuple(RunStart(epoch, first) for epoch, first in runs if first is not None),
     )
-
-
-def _list(bucket: Bucket, partition_key: Place) -> dict[SegmentName, dict[ObjectKind, ObjectInfo]]:
-    folder = bucket.keys.partition_folder(partition_key.topic, partition_key.topic_id, partition_key.partition)
-    found: dict[SegmentName, dict[ObjectKind, ObjectInfo]] = {}
-    for info in bucket.store.list(folder):
-        key = bucket.keys.parse(info.key)
-        if isinstance(key, SegmentObject):
-            found.setdefault(key.name, {})[key.kind] = info
-    return found
 
 
 def _segment_without_objects(keys: Keys, partition_key: Place, entry: HeadEntry) -> Seen:

@@ -161,8 +161,7 @@ class Verify:
         cursor: Cursor | None,
         forced_turn: int | None = None,
     ) -> bool:
-        """Verify one partition; return False if the budget ran out. With *forced_turn*, check one segment, not a
-        sample."""
+        """Verify a partition; return False if the budget ran out. *forced_turn* selects one segment, not a sample."""
         partition = read_facts(self._bucket, partition_key, listing.claims)
         check = judge(partition, self._local.committed.get(partition_key))
         if listing.archive is not None and check.counting and partition.head is None and partition.head_problem is None:
@@ -210,8 +209,7 @@ class Verify:
         looked_into: int,
         below: int | None,
     ) -> PartitionReport:
-        """Build the partition's report. Failures are confirmed by a second listing, because a writer may have been
-        active."""
+        """Build the partition's report. A second listing confirms failures, because a writer may have been active."""
         structure = check.findings
         if any(item.verdict is Verdict.FAILURE for item in (*structure, *findings)):
             recheck = judge(
@@ -289,8 +287,7 @@ class Verify:
         }
 
     def _admit(self, cost: Cost) -> bool:
-        """Reserve *cost* if the budget allows it. The first segment is always admitted, so that every run
-        progresses."""
+        """Reserve *cost* if the budget allows. The first segment is always admitted, so every run makes progress."""
         planned = self._planned.plus(cost)
         if self._admitted and not self._budget.allows(planned):
             return False

@@ -41,9 +41,7 @@ def check_segment(
     bucket: Bucket, segment: Seen, *, deep: bool, crc_expected: bool, evidence: LossEvidence | None = None
 ) -> list[Finding]:
     """Check a segment whose objects are all listed. *crc_expected* means that tierd wrote it and recorded its CRC-32Cs.
-
-    Missing offsets are reported only with *evidence*. Raises RemoteUnavailable.
-    """
+    Missing offsets are reported only with *evidence*. Raises RemoteUnavailable."""
     try:
         manifest, extras = segment.read or read_manifest(bucket, segment.stem)
     except ObjectArchived as error:
@@ -81,10 +79,8 @@ def _lacks_records(segment: Seen) -> bool:
 
 
 def _index_proves_loss(bucket: Bucket, segment: Seen, manifest: Manifest) -> bool:
-    """Whether the time index ends with a later timestamp than any batch has, as after a truncation of the source.
-
-    The index is the source's file, whereas the copier took the manifest's timestamp from the batches.
-    """
+    """Whether the time index ends with a later timestamp than any batch has, as after a truncation of the source. The
+    index is the source's file, whereas the copier took the manifest's timestamp from the batches."""
     key, part = segment.stem + ObjectKind.INDEXES, manifest.layout.timestamp
     if not part.length or manifest.largest_timestamp_ms is None:
         return False
@@ -204,21 +200,17 @@ def _read_indexes(
 
 def index_files(raw: bytes, manifest: Manifest, body: Body, key: str) -> IndexFiles:
     """Split and decode an `.indexes` object into its files. Raises CorruptFile."""
-    parts = zip(manifest.layout.parts(), _parts_of(split_indexes(raw, manifest.layout, key)), strict=True)
-    plain = [body.transform.restore_index(part, key, at.start) for at, part in parts]
-    return IndexFiles(
-        offset=plain[0],
-        timestamp=plain[1],
-        producer_snapshot=plain[2],
-        leader_epoch=plain[3],
-        transaction=plain[4] if len(plain) > 4 else None,
+    split_indexes(raw, manifest.layout, key)  # checks the size
+    offset, timestamp, snapshot, epochs, *transaction = (
+        body.transform.restore_index(raw[part.start : part.stop], key, part.start) for part in manifest.layout.parts()
     )
-
-
-def _parts_of(files: IndexFiles) -> list[bytes]:
-    """Return the files in layout order."""
-    parts = [files.offset, files.timestamp, files.producer_snapshot, files.leader_epoch]
-    return parts if files.transaction is None else [*parts, files.transaction]
+    return IndexFiles(
+        offset=offset,
+        timestamp=timestamp,
+        producer_snapshot=snapshot,
+        leader_epoch=epochs,
+        transaction=transaction[0] if transaction else None,
+    )
 
 
 class LogStream:

@@ -71,10 +71,8 @@ def keep(disk: Disk, path: Path, checkpoint: Standing) -> None:
 
 
 def begin(saved: Standing | None, fresh: Standing, *, anew: bool) -> Standing:
-    """Resume the *saved* pass if it has the same parameters and is unfinished; otherwise start the next one.
-
-    With *anew*, an unfinished pass starts again from the beginning.
-    """
+    """Resume the *saved* pass if it has the same parameters and is unfinished; otherwise start the next one. With
+    *anew*, an unfinished pass starts again from the beginning."""
     same = saved is not None and (saved.url, saved.deep, saved.percent) == (fresh.url, fresh.deep, fresh.percent)
     if saved is None or not same:
         return fresh

@@ -90,8 +90,7 @@ def _add(result: list[Range], new: Range) -> None:
 
 
 def in_sample(segment_id: Uuid, percent: float, turn: int) -> bool:
-    """Return whether the segment is in the *percent* sample of pass *turn*. 100 / *percent* passes cover all
-    segments."""
+    """Return whether the segment is in the sample of pass *turn*. 100 / *percent* passes cover all segments."""
     share = round(percent * 100)
     position = int.from_bytes(segment_id.raw[:8], "big") % 10_000
     return (position - turn * share) % 10_000 < share

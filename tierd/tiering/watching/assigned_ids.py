@@ -166,9 +166,7 @@ class IdResolver:
 
     def _is_metadata_pending(self, topic: str, replicas: Sequence[Replica], newest: Sequence[int | None]) -> bool:
         """Kafka 3 writes `partition.metadata` shortly after creating a directory, and always before the first batch.
-
-        Kafka 2.8 reports topic ids as well but may never write the file, so the wait is limited.
-        """
+        Kafka 2.8 reports topic ids as well but may never write the file, so the wait is limited."""
         cluster_topic = self.known.topics.get(topic)
         if cluster_topic is None or cluster_topic.id == NO_ID or any(base is not None for base in newest):
             return False

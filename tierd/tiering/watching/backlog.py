@@ -40,10 +40,8 @@ class Behind(NamedTuple):
 
 
 def backlog(partitions: Sequence[Behind], bytes_s: float) -> Iterator[str]:
-    """Yield a status line for each topic whose backlog takes more than a minute.
-
-    Partitions are uploaded round-robin, one segment at a time, so a topic is finished when its longest queue is.
-    """
+    """Yield a status line for each topic whose backlog takes more than a minute. Partitions are uploaded round-robin,
+    one segment at a time, so a topic is finished when its longest queue is."""
     rounds = zip_longest(*(partition.waiting_bytes for partition in partitions if partition.waiting_bytes), fillvalue=0)
     until_bytes = list(accumulate(map(sum, rounds), initial=0))
     topics: defaultdict[str, list[Behind]] = defaultdict(list)

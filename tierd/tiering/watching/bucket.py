@@ -12,10 +12,8 @@ from tierd.tiering.opening import ARCHIVE
 
 
 def enter(bucket: Bucket, catalog: Catalog, cluster_id: str, now_ms: int) -> None:
-    """Initialize the archive in the bucket, or verify that it belongs to this cluster.
-
-    Raises StartRefused if it belongs to another cluster or to a tierd in own mode, and RemoteUnavailable.
-    """
+    """Initialize the archive in the bucket, or verify that it belongs to this cluster. Raises StartRefused if it
+    belongs to another cluster or to a tierd in own mode, and RemoteUnavailable."""
     found, known = read_archive(bucket.store, bucket.keys), catalog.get(ARCHIVE)
     check_archive(found, None if known is None else Uuid.parse(known), bucket.url)
     if found is None:

@@ -43,8 +43,7 @@ class Cluster:
     """All calls block, so run them in threads. `ends` may be called concurrently."""
 
     def __init__(self, properties: Mapping[str, str], clock: Clock, timeout_s: float = TIMEOUT_S) -> None:
-        """*properties* are librdkafka's and must include `bootstrap.servers`. Raises UsageError if they are
-        rejected."""
+        """*properties* are librdkafka's, including `bootstrap.servers`. Raises UsageError if they are rejected."""
         self._bootstrap_servers = properties["bootstrap.servers"]
         self._clock = clock
         self._timeout_s = timeout_s

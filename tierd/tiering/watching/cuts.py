@@ -26,10 +26,8 @@ from tierd.tiering.watching.pin_files import copy_bytes
 
 
 def cut_out(disk: Disk, source: Path, folder: Path, segment: SegmentView, start: int, stop: int) -> SegmentView:
-    """Write offsets [start, stop) of *segment*, whose files are in *source*, as a new segment in *folder*.
-
-    The copier builds the offset and time indexes. Raises CorruptFile if a batch spans *start* or *stop*, OSError.
-    """
+    """Write offsets [start, stop) of *segment*, whose files are in *source*, as a new segment in *folder*. The copier
+    builds the offset and time indexes. Raises CorruptFile if a batch spans *start* or *stop*, OSError."""
     _recreate(folder)
     path = source / names.log_file(segment.base)
     reader = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
@@ -120,8 +118,7 @@ def _position(fd: int, segment: SegmentView, start: int, where: str) -> int:
 
 
 def _write_snapshot(source: Path, folder: Path, segment: SegmentView, stop: int, size_bytes: int) -> None:
-    """Write the producer snapshot for *stop*, which is at byte *size_bytes*. It cannot be derived from the part
-    alone."""
+    """Write the producer snapshot for *stop*, at byte *size_bytes*. The partial segment alone would not yield it."""
     before = replace(segment, next_base=stop, size_bytes=size_bytes)
     (folder / names.snapshot_file(stop)).write_bytes(snapshot_at(source, [before], stop))
 

@@ -34,8 +34,7 @@ class EndsBook:
     """The flag is true if the segment was unchanged between the last two queries."""
 
     def due(self, marks: Mapping[PartitionId, Mark]) -> set[PartitionId]:
-        """Return the partitions to query. The high watermark lags behind the file, so one more query follows the last
-        write."""
+        """Return the partitions to query. The high watermark lags, so one more query follows the last write."""
         return {part for part, mark in marks.items() if self._queried.get(part) != (mark, True)}
 
     def answered(self, marks: Mapping[PartitionId, Mark], ends: Mapping[PartitionId, Ends]) -> None:

@@ -39,8 +39,7 @@ _MAX_BATCH_SEGMENTS, _MAX_BATCH_BYTES = 64, 256 * MIB
 
 @dataclass(frozen=True, slots=True)
 class Filler:
-    """Fills the gaps of one partition. Blocking. Both methods raise TierdError or OSError, and resume if called
-    again."""
+    """Fills the gaps of one partition. Blocking. After a TierdError or OSError, a repeated call resumes."""
 
     state: TierState
     parts: CopierParts

@@ -43,8 +43,7 @@ _GapKey = tuple[PartitionId, int, _Delay]
 
 @dataclass(slots=True)
 class Filling:
-    """Finds the gaps that this instance can fill or explain. A failure is retried after another delay. Event loop
-    only."""
+    """Finds the gaps that this instance can fill or explain, and retries after failures. Event loop only."""
 
     state: TierState
     known: Known

@@ -70,8 +70,7 @@ class Following:
         await self.leading.lead()
 
     async def catch_up(self) -> None:
-        """Like `run_once`, but wait briefly for partitions in a transient state, then report those that remain in
-        it."""
+        """Like `run_once`, but wait briefly for partitions in a transient state, then report those that remain."""
         for attempt in range(_CATCH_UP_ATTEMPTS):
             await asyncio.sleep(_CATCH_UP_PAUSE_S if attempt else 0)
             await self.look()

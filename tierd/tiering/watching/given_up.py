@@ -12,9 +12,7 @@ _DROPPED_KEY = "given_up"
 
 class GivenUp:
     """Offsets whose pins were dropped for lack of space, kept until the bucket has them or records the loss.
-
-    Thread-safe. Changes are durable on return, and may raise DiskFull.
-    """
+    Thread-safe. Changes are durable on return, and may raise DiskFull."""
 
     def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog

@@ -16,10 +16,8 @@ _PROBE_NAME = "link-try"
 
 class Holder(Protocol):
     def hold(self, source: Path, target: Path) -> None:
-        """Make the content of *source* available as *target*, replacing it, even after *source* is deleted.
-
-        Raises FileNotFoundError if *source* does not exist, DiskFull, OSError.
-        """
+        """Make the content of *source* available as *target*, replacing it, even after *source* is deleted. Raises
+        FileNotFoundError if *source* does not exist, DiskFull, OSError."""
 
     def drop(self, target: Path) -> None:
         """Raises OSError."""
@@ -47,10 +45,8 @@ class Links:
 
 
 class Descriptors:
-    """Open descriptors, for systems that do not allow hard links. They are lost when the process exits.
-
-    Only a `.log` file needs a descriptor. The small files of a segment are copied.
-    """
+    """Open descriptors, for systems that do not allow hard links. They are lost when the process exits. Only a `.log`
+    file needs a descriptor. The small files of a segment are copied."""
 
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
@@ -104,10 +100,7 @@ def _temporary_path(disk: Disk, target: Path) -> Path:
 
 
 def why_no_links(disk: Disk, log_dir: Path, pin_dir: Path) -> str | None:
-    """Try to link a file from *log_dir* into *pin_dir*. Return None on success, else the cause and the remedy.
-
-    Raises DiskFull.
-    """
+    """Try a link from *log_dir* into *pin_dir*. Return None, or the cause of failure and a remedy. Raises DiskFull."""
     source, target = log_dir / names.META_PROPERTIES, pin_dir / _PROBE_NAME
     try:
         make_folder(disk, pin_dir)

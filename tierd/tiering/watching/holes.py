@@ -16,10 +16,8 @@ from tierd.tiering.publish import joined
 
 
 def lacking(head: Head, held: Iterable[Span], *, beyond_end: bool) -> list[Span]:
-    """Return the parts of *held* that the bucket lacks and that the leader has already passed.
-
-    With *beyond_end*, also return those after the remote end offset.
-    """
+    """Return the parts of *held* that the bucket lacks and that the leader has already passed. With *beyond_end*, also
+    return those after the remote end offset."""
     present = runs([(0, head.released_to), *((entry.base, entry.next_base) for entry in head.entries)])
     end = max(head.copied_to or 0, head.log_start)
     return [
@@ -38,16 +36,13 @@ def unrecorded(head: Head, dropped: Iterable[Gap]) -> tuple[Gap, ...]:
 
 
 def is_dead(history: Sequence[EpochStart], offset: int, epoch: int) -> bool:
-    """Return whether *history* has another leader epoch at *offset*, so that an unclean election discarded the
-    record."""
+    """Return whether an unclean election discarded the record: *history* has another leader epoch at *offset*."""
     return epoch_at(history, offset) not in (None, epoch) and epoch <= history[-1].epoch
 
 
 def outdated_from(head: Head, epochs: Sequence[EpochStart]) -> int | None:
-    """Return the offset from which the next leader's tierd will discard remote segments, or None.
-
-    *epochs* come from a local replica, and matter only if it has seen an election since the head was written.
-    """
+    """Return the offset from which the next leader's tierd will discard remote segments, or None. *epochs* come from a
+    local replica, and matter only if it has seen an election since the head was written."""
     start = None
     for entry in reversed(head.entries) if epochs and epochs[-1].epoch > head.epoch else ():
         if entry.epochs and not is_dead(epochs, entry.next_base - 1, entry.epochs[-1].epoch):

@@ -111,10 +111,8 @@ class Keeping:
                     pinned.remove(old)
 
     def ripe(self, ends: Mapping[PartitionId, Ends]) -> set[PartitionId]:
-        """Return the partitions for which a run with *ends* has work.
-
-        These have pins that can become stable or that an election may have invalidated, or are no longer compacted.
-        """
+        """Return the partitions for which a run with *ends* has work. These have pins that can become stable or that an
+        election may have invalidated, or are no longer compacted."""
         skipped = filter(None, map(self.known.replicas.get, self._skipped))
         wanted = {replica.id for replica in skipped if self.known.is_wanted(replica)}
         elected = {part for part in ends.keys() & self.pins.parts if not self.is_checked(part, ends[part])}
@@ -148,9 +146,7 @@ class Keeping:
 
     def _rescue(self, replica: Replica, ends: Ends | None) -> None:
         """Pin the segments of a removed replica that closed just before its removal, or while tierd was not running.
-
-        The cluster can no longer be queried about its topic, so it is archived only if it has a head or pins.
-        """
+        The cluster can no longer be queried about its topic, so it is archived only if it has a head or pins."""
         head, durable = self.settled(replica.id)
         if head is None and self.pins.stock(replica.id) is None:
             return

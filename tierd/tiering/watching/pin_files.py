@@ -44,15 +44,13 @@ def _parse(name: str) -> PartitionId | None:
 
 
 def log_bases(folder: Path) -> list[int]:
-    """Return the sorted base offsets of the logs. Symbolic links refer to an earlier run's descriptors and are
-    skipped."""
+    """Return the sorted base offsets of the logs, skipping symbolic links to an earlier run's descriptors."""
     files = [names.parse_segment_file(path.name) for path in folder.iterdir() if not path.is_symlink()]
     return sorted(file.offset for file in files if file and file.suffix is Suffix.LOG and not file.mark)
 
 
 def read_stable(folder: Path) -> dict[tuple[int, int], int]:
-    """Return the end offset of each stable segment by base offset and size. A corrupt line makes its pin
-    unconfirmed."""
+    """Return each stable segment's end offset by base offset and size. A corrupt line makes its pin unconfirmed."""
     raw = (folder / _STABLE).read_bytes() if (folder / _STABLE).exists() else b""
     lines = re.findall(rb"(?m)^(\d{1,19}) (\d{1,19}) (\d{1,19})\n", raw)
     return {(int(base), int(size_bytes)): int(next_base) for base, next_base, size_bytes in lines}
@@ -97,10 +95,8 @@ def copy_bytes(disk: Disk, fd: int, start: int, stop: int, target: Path) -> None
 
 
 def tidy(disk: Disk, drop: Callable[[Path], None], folder: Path, bases: Collection[int], ends: Collection[int]) -> None:
-    """Delete the files that belong to no segment with these *bases* and *ends*, and the folder if none remains.
-
-    Logs are deleted first, because the other files are ignored without them.
-    """
+    """Delete the files that belong to no segment with these *bases* and *ends*, and the folder if none remains. Logs
+    are deleted first, because the other files are ignored without them."""
     if not folder.exists():
         return
     for path in sorted(folder.iterdir(), key=lambda path: path.suffix != Suffix.LOG):

@@ -127,8 +127,7 @@ class Pinning:
             self.pins.pop(base, None)
 
     def _truncate_diverged(self, epochs: Sequence[EpochStart]) -> None:
-        """Truncate a diverged pin in which the replica restarted its log, after an election rewound it below its log
-        start."""
+        """Truncate a diverged pin if an election made the replica restart its log at an offset inside the pin."""
         start = self.replica.bases[0]
         for base, pin in self.pins.items():
             if pin.stable and base < start < pin.view.next_base and pin.is_dead(epochs) and self._is_same_topic():
@@ -154,8 +153,7 @@ class Pinning:
         return found if found and self._is_same_topic() else []
 
     def _is_rewritten(self, pin: Pin) -> bool:
-        """Return whether the replica truncated the segment and then continued in that file, or in a new one of that
-        name."""
+        """Return whether the replica truncated the segment and then rewrote it, or created a new one of that name."""
         try:
             return _file_version(self._get_log_path(pin.view.base)) != pin.mark
         except FileNotFoundError:

@@ -158,10 +158,8 @@ class Pins:
             raise failure
 
     def transfer(self, old: PartitionId, replica: Replica) -> None:
-        """Move the pins that *replica* had under the id *old* to its current id. Raises DiskFull, OSError.
-
-        Unconfirmed pins of files that Kafka still has are dropped, so `pin` must follow.
-        """
+        """Move the pins that *replica* had under the id *old* to its current id. Raises DiskFull, OSError. Unconfirmed
+        pins of files that Kafka still has are dropped, so `pin` must follow."""
         source = self._parts[old]
         target = self._parts.get(replica.id) or _PartitionPins(
             folder_of(self.places[replica.directory.parent], replica), {}
@@ -177,10 +175,7 @@ class Pins:
 
     def vouch(self, part: PartitionId) -> None:
         """Durably mark as stable the pins that can never be confirmed, because Kafka's log is gone or starts after a
-        gap.
-
-        Raises DiskFull, OSError.
-        """
+        gap. Raises DiskFull, OSError."""
         before = self._parts[part]
         stranded = [base for base in before.stock.unsure if not before.bases or base < before.stock.joined_from]
         if stranded:
@@ -217,8 +212,7 @@ class Pins:
     def _move_pins(
         self, source: _PartitionPins, target: _PartitionPins, bases: Collection[int], *, link: bool = False
     ) -> _PartitionPins:
-        """Move the segments at *bases* from *source* to *target*, delete the source folder, and return the merged
-        state."""
+        """Move the segments at *bases* from *source* to *target*, delete the source folder, and return the result."""
         both = {base: source.pins[base] for base in bases}
         both |= {base: pin for base, pin in target.pins.items() if pin.stable or base not in both}
         merged = replace(target, pins=both)

@@ -208,8 +208,7 @@ def _plain_name(file: SegmentFile) -> str:
 
 
 def _is_replaced(file: SegmentFile, files: ResolvedFiles) -> bool:
-    """Return whether a file pending removal is superseded. An expired segment's indexes are still needed to archive
-    it."""
+    """Return whether a file pending removal is superseded. An expired segment's indexes are still needed."""
     return not file.mark and file.offset not in files.expired
 
 

@@ -23,10 +23,8 @@ log = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class Showing:
-    """Builds the copier's view of a partition during one leader epoch. Event loop only.
-
-    The view has the pinned segments or, if one must be split first, the partial segment.
-    """
+    """Builds the copier's view of a partition during one leader epoch. Event loop only. The view has the pinned
+    segments or, if one must be split first, the partial segment."""
 
     state: TierState
     pins: Pins
@@ -77,8 +75,7 @@ class Showing:
         return replace(view, lost=tuple(sorted(self._losses)))
 
     def _skip_gap(self, start: int, stop: int) -> None:
-        """Skip offsets that are not available here. The head shows the gap at once, to operators and to other
-        instances."""
+        """Skip offsets that are not available here. The head shows the gap at once to operators and other instances."""
         fields = {"partition": str(self.replica.name), "start": start, "stop": stop}
         log.warning(
             "skipping offsets that neither the bucket nor this broker has; uploads continue after them", extra=fields

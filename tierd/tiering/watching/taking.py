@@ -30,8 +30,7 @@ _END = 2**62
 
 @dataclass(frozen=True, slots=True)
 class Torn:
-    """A remote segment whose records are valid before offset *stop*, and were discarded by an election from there
-    on."""
+    """A remote segment whose records from offset *stop* on were discarded by an election. Earlier ones are valid."""
 
     segment: RemoteSegment
     stop: int
@@ -71,8 +70,7 @@ class Taking:
         return Taken(head, self._load_segments(name, part, head, epochs, is_head_corrupt=is_head_corrupt))
 
     def again(self, name: TopicPartition, part: PartitionId, previous: Taken, epochs: Sequence[EpochStart]) -> Taken:
-        """List again, because the previous leader may have committed one more segment while the head was being
-        written."""
+        """List again, because the previous leader may have committed a segment while the head was being written."""
         # the remote end offset may have been rewound
         head = None if previous.head is None else replace(previous.head, copied_to=None)
         diverged = self._load_segments(name, part, head, epochs, is_head_corrupt=False)

@@ -83,8 +83,7 @@ class Stock:
     unsure: frozenset[int] = frozenset()
     """The base offsets of the segments not known to be below the last stable offset. They may still be truncated."""
     joined_from: int = 0
-    """From this offset, the segments are contiguous with Kafka's log. Unconfirmed segments below it stay
-    unconfirmed."""
+    """From here on, the segments are contiguous with Kafka's log. Unconfirmed segments below it stay unconfirmed."""
     lost: tuple[Span, ...] = ()
     """Offsets within these segments whose records are missing although Kafka's index files mention them."""
 

@@ -30,12 +30,7 @@ def in_a_row(pinned: Stock, copied_to: int) -> Stock:
 
 
 def view_of(
-    name: TopicPartition,
-    part: PartitionId,
-    pinned: Stock,
-    ends: Ends,
-    settings: TopicSettings,
-    log_start: int,
+    name: TopicPartition, part: PartitionId, pinned: Stock, ends: Ends, settings: TopicSettings, log_start: int
 ) -> PartitionView:
     """Records below the high watermark are replicated, so no flush is awaited. Local retention is left to Kafka."""
     end = pinned.closed[-1].next_base if pinned.closed else log_start

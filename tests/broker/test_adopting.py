@@ -64,7 +64,7 @@ def test_a_copy_of_a_partition_under_another_number_is_refused_and_named(
     if not registry:
         _forget_registry(tmp_path)
     (tmp_path / "copy").rename(copy)
-    _refused(tmp_path, rf"t-{number} has the same records as \S+t-0: if it is a copy")
+    _refused(tmp_path, rf"t-{number} has the same records as \S+t-0; if it is a copy")
     shutil.rmtree(copy)
     with running(tmp_path) as started:
         assert len(started.partitions.topic("t").partitions) == 1  # type: ignore[union-attr]
@@ -74,7 +74,7 @@ def test_a_number_that_leaves_some_out_is_refused_of_a_topic_that_was_made_here(
     with running(tmp_path) as started, Client(started.address) as client:
         client.create("t")
     shutil.copytree(tmp_path / "data" / "t-0", tmp_path / "data" / "t-2")
-    _refused(tmp_path, "t-2 has a number that skips t-1, and the registry does not know it")
+    _refused(tmp_path, "t-2 has a partition number that skips t-1 and is not in the registry")
     (tmp_path / "data" / "t-2").rename(tmp_path / "data" / "t-1")  # the registry may be older than this one
     with running(tmp_path) as started:
         assert sorted(started.partitions.topic("t").partitions) == [0, 1]  # type: ignore[union-attr]

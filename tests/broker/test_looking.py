@@ -201,7 +201,7 @@ def test_refusals_are_the_same_however_many_records(broker: Running, held: Held,
         whole = batch(count, codec=Codec.ZSTD)
         refused = client.produce("full", with_crc(whole[:61] + bytes(len(whole) - 61)))
         assert refused.error_code == ErrorCode.INVALID_RECORD
-        assert "do not decode" in refused.error_message
+        assert "cannot be decoded" in refused.error_message
         assert client.produce("full", whole).base_offset == 0
 
 

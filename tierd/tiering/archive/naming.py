@@ -9,8 +9,6 @@ from tierd.config.resolve import is_internal
 
 @dataclass(frozen=True, slots=True)
 class Claimant:
-    """A topic and its original name."""
-
     topic: str
     topic_id: Uuid
     newest_ms: int

@@ -32,8 +32,6 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Taken:
-    """The result of scanning one partition."""
-
     shown: ArchivedPartition
     newest_ms: int
     """The append time of the newest segment, or 0."""

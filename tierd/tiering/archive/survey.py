@@ -25,10 +25,9 @@ from tierd.remote.view import ArchivedPartition, ArchivedTopic, RemotePartition
 from tierd.tiering.archive.documents import Documents
 from tierd.tiering.archive.naming import Claimant, names_of
 from tierd.tiering.archive.partition import PartitionLook, Taken
-from tierd.tiering.catalog import Catalog
+from tierd.tiering.catalog import ARCHIVE, Catalog
 from tierd.tiering.choice import RunStart
 from tierd.tiering.intake import Found, list_segments
-from tierd.tiering.opening import ARCHIVE
 
 log = logging.getLogger(__name__)
 

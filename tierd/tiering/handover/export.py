@@ -76,8 +76,6 @@ class DeletedPartition:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Export:
-    """The partitions and topic deletions to export."""
-
     partitions: tuple[ExportedPartition, ...]
     deleted: tuple[DeletedPartition, ...]
 

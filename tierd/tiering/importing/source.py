@@ -33,8 +33,6 @@ _LISTINGS = 3
 
 @dataclass(frozen=True, slots=True)
 class Notice:
-    """A message about a partition for the import report."""
-
     name: TopicPartition
     reason: str
 

@@ -22,8 +22,6 @@ MOST_AHEAD = 16
 
 @dataclass(slots=True)
 class Stream:
-    """The position and history of one reader."""
-
     segment: RemoteSegment
     position: int
     """The byte position in the segment at which the next response starts."""
@@ -35,7 +33,6 @@ class Stream:
     """The segment base offset and byte position of the last plan, and the distance in bytes to the next plan."""
 
     def due(self) -> bool:
-        """Return whether the reader has advanced far enough to need a new plan."""
         base, position, step_bytes = self.planned or (None, 0, 0)
         return base != self.segment.base or self.position - position >= step_bytes
 
@@ -51,7 +48,6 @@ class Streams:
         return self._streams.get((part, offset))
 
     def moved(self, part: PartitionId, offset: int, next_offset: int, stream: Stream) -> None:
-        """Record that the reader at *offset* will continue at *next_offset*."""
         self._streams.pop((part, offset), None)
         self._streams.pop((part, next_offset), None)
         self._streams[part, next_offset] = stream
@@ -83,8 +79,6 @@ def window_bytes(full_bytes: int, cache_bytes: int, active: int) -> int:
 
 @dataclass(frozen=True, slots=True)
 class SegmentState:
-    """The planner's inputs for one segment."""
-
     segment: RemoteSegment
     known: Boundaries | None
     """None while the offset index is not in memory."""

@@ -36,8 +36,6 @@ class Boundaries:
 
 @dataclass(frozen=True, slots=True)
 class Extent:
-    """A byte range to download."""
-
     range: ByteRange
     open_end: bool
     """True if no boundary is known near the end. The complete batches are then kept and the remainder is discarded."""

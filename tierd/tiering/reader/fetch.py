@@ -55,8 +55,6 @@ def memory_bytes(segment: RemoteSegment, extent: Extent) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Fetched:
-    """An extent that has been written to the cache directory."""
-
     name: ExtentName
     table: BatchTable
 

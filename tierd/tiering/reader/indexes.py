@@ -48,7 +48,7 @@ class _Loaded:
 
 
 class RemoteIndexes:
-    """Event loop only."""
+    """Loads and caches the indexes of remote segments. Event loop only."""
 
     def __init__(
         self,

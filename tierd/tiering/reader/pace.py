@@ -22,8 +22,6 @@ FADE_BYTES = 64 * 1024 * 1024
 
 @dataclass(frozen=True, slots=True)
 class Habit:
-    """How much a reader has read, and how fast."""
-
     run_bytes: int = 0
     """The total bytes read sequentially."""
     taken_bytes: int = 0
@@ -43,8 +41,6 @@ class Habit:
 
 @dataclass(frozen=True, slots=True)
 class Pace:
-    """The read-ahead parameters of a sequential reader."""
-
     window_bytes: int
     """The bytes to keep cached or in flight ahead of the reader."""
     range_bytes: int

@@ -111,13 +111,11 @@ class ExtentPool:
         return slot.table if slot.landing is None and slot.file is not None else None
 
     def forget(self, segment_id: Uuid) -> None:
-        """Drop the cached extents of a segment."""
         for slot in self.slots(segment_id).all():
             if slot.file is not None:
                 self._cache.drop(slot.file)
 
     async def close(self) -> None:
-        """Cancel all downloads."""
         tasks = [slot.landing for slots in self._segments.values() for slot in slots.all() if slot.landing is not None]
         for task in tasks:
             task.cancel()

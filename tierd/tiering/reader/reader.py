@@ -35,8 +35,6 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class _ReadStart:
-    """The cached extent and the batch at which a read starts."""
-
     segment: RemoteSegment
     slot: Slot
     table: BatchTable

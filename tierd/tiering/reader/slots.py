@@ -63,8 +63,6 @@ _FIRST = attrgetter("first_offset")
 
 @dataclass(slots=True)
 class SegmentSlots:
-    """The slots of one segment."""
-
     segment_id: Uuid
     map: ExtentMap = field(default_factory=ExtentMap)
     _slots: dict[int, Slot] = field(default_factory=dict)
@@ -81,7 +79,6 @@ class SegmentSlots:
         return slot
 
     def land(self, slot: Slot, file: CacheFile, name: ExtentName) -> None:
-        """Record that the extent is cached in *file*."""
         self.map.settle(slot.start, name.stop)
         slot.stop, slot.first_offset, slot.next_offset = name.stop, name.first_offset, name.next_offset
         slot.file = file
@@ -99,7 +96,6 @@ class SegmentSlots:
         return list(self._slots.values())
 
     def at(self, position: int) -> Slot | None:
-        """Return the slot that contains byte *position*."""
         start = self.map.containing(position)
         return None if start is None else self._slots[start]
 

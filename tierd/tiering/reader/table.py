@@ -110,7 +110,6 @@ class Walker:
                 self._add(header)
 
     def passed(self, piece: bytes) -> bytes:
-        """Feed *piece* and return it."""
         self.feed(memoryview(piece))
         return piece
 

@@ -29,14 +29,11 @@ log = logging.getLogger(__name__)
 _NO_TARGET = Bound()
 
 
-class CutUnknown(TierdError):
-    """The segment that contains a cut is missing or corrupt."""
+class CutUnknown(TierdError): ...
 
 
 @dataclass(slots=True)
 class _PartitionState:
-    """The search state of one partition."""
-
     plan: PartitionPlan
     bound: Bound
     cut: int
@@ -126,7 +123,6 @@ class Cutting:
             done.result()
 
     def _find_initial_cut(self, state: _PartitionState) -> None:
-        """Find the initial cut from the partition's target."""
         found = self._find_cut(state, _suspects(state))
         if state.bound.until_ms is not None and any(scan.has_hidden_timestamps for scan in state.scans.values()):
             # the manifests' timestamps are unreliable

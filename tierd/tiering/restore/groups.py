@@ -19,8 +19,6 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Clamped:
-    """The committed offsets to restore."""
-
     taken_ms: int
     groups: tuple[GroupOffsets, ...]
     """With the names and ids of the restored topics."""

@@ -20,8 +20,6 @@ class NewId:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class End:
-    """The offset at which a restored partition ends."""
-
     topic: str
     partition: int
     offset: int

@@ -167,7 +167,6 @@ class Folder:
 
 
 def _log_sizes(folder: Path) -> dict[int, int]:
-    """Return the size of each `.log` file by base offset."""
     files = ((parse_segment_file(path.name), path) for path in folder.iterdir())
     return {file.offset: path.stat().st_size for file, path in files if file is not None and file.suffix is Suffix.LOG}
 

@@ -61,7 +61,6 @@ class PartitionPlan:
 
     @property
     def missing(self) -> tuple[tuple[int, int], ...]:
-        """The offset ranges [start, stop) that no segment covers."""
         ends = (self.log_start, *(prefix.stop for prefix in self.pieces))
         holes = ((end, prefix.base) for end, prefix in zip(ends, self.pieces, strict=False) if end < prefix.base)
         return (*holes, *self.lost_end)

@@ -78,8 +78,6 @@ class Pieces:
 
 @dataclass(slots=True)
 class _ScanResult:
-    """The data collected from a segment's batches."""
-
     positions: "array[int]" = field(default_factory=lambda: array("q"))
     bases: "array[int]" = field(default_factory=lambda: array("q"))
     largest_ms: "array[int]" = field(default_factory=lambda: array("q"))

@@ -51,15 +51,12 @@ class Seen:
         return 0 if self.empty else self.row.records
 
     def missing(self) -> str | None:
-        """Describe the first missing object, or return None if all exist."""
         absent = [kind for kind in ObjectKind if kind not in self.objects]
         return None if self.empty or not absent else f"{self.stem}{absent[0]} is missing"
 
 
 @dataclass(frozen=True, slots=True)
 class Unread:
-    """A segment whose objects all exist but whose manifest fails to parse."""
-
     base: int
     reason: str
 

@@ -12,7 +12,7 @@ from tierd.tiering.verify.look import Archives, Place
 
 @dataclass(frozen=True, slots=True)
 class LocalState:
-    """Read it before the bucket, because a running daemon updates the bucket first."""
+    """The catalog's expectations. Read them before the bucket, because a running daemon updates the bucket first."""
 
     unwritten: Sequence[TopicState] = ()
     """Topic changes that have not reached the bucket."""

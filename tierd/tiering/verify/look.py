@@ -169,7 +169,6 @@ def read_manifest(bucket: Bucket, stem: str) -> tuple[Manifest, SegmentExtras]:
 
 
 def entry_of_manifest(manifest: Manifest, extras: SegmentExtras) -> HeadEntry:
-    """Build the head entry that corresponds to a manifest."""
     return HeadEntry(
         base=manifest.base,
         next_base=manifest.next_base,

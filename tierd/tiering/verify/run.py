@@ -61,7 +61,7 @@ class Progress:
 
 
 class Verify:
-    """Blocking. Call `run` once."""
+    """Verifies a whole bucket. Blocking. Call `run` once."""
 
     def __init__(
         self,

@@ -27,8 +27,6 @@ _ORDER = tuple(Verdict)
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """What one check found about offsets [start, stop)."""
-
     verdict: Verdict
     start: int
     stop: int
@@ -39,8 +37,6 @@ class Finding:
 
 @dataclass(frozen=True, slots=True)
 class Range:
-    """One verdict over offsets [start, stop)."""
-
     verdict: Verdict
     start: int
     stop: int

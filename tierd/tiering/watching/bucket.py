@@ -7,8 +7,7 @@ from tierd.base.ids import Uuid
 from tierd.remote import owner
 from tierd.remote.archive_id import Archive, check_archive, create_archive, read_archive
 from tierd.remote.open import Bucket
-from tierd.tiering.catalog import Catalog
-from tierd.tiering.opening import ARCHIVE
+from tierd.tiering.catalog import ARCHIVE, Catalog
 
 
 def enter(bucket: Bucket, catalog: Catalog, cluster_id: str, now_ms: int) -> None:

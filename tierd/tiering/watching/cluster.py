@@ -28,8 +28,7 @@ _PIN_MS: Final = 5_000
 _DEFAULT_PROPERTIES: Final = {"client.id": "tierd", "log_level": "0"}
 
 
-class ClusterSilent(TierdError):
-    """No broker of the cluster responded. A retry may succeed."""
+class ClusterSilent(TierdError): ...
 
 
 class _Details(NamedTuple):

@@ -55,7 +55,6 @@ class EndsBook:
         return newer
 
     def keep(self, parts: Iterable[PartitionId]) -> None:
-        """Forget all partitions except *parts*."""
         kept = set(parts)
         for gone in self.known.keys() - kept:
             del self.known[gone]

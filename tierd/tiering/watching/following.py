@@ -117,7 +117,7 @@ class Following:
         return [*filter(None, [self.asking.silence]), *self.keeping.hindrances()]
 
     def notes(self) -> list[str]:
-        """Those problems, and other information for the operator."""
+        """Return the `health_problems` and other status lines for the operator."""
         sources = (self.asking.cluster, self.keeping, self.filling, self.ids)
         return [*self.hindrances(), *(note for source in sources for note in source.notes())]
 

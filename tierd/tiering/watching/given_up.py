@@ -1,4 +1,4 @@
-"""Pinned offsets that had to go for lack of room: remembered until the bucket has them from elsewhere, or says so."""
+"""Records the offsets whose pins were dropped for lack of disk space."""
 
 import threading
 

@@ -92,7 +92,6 @@ class Descriptors:
 
 
 def _temporary_path(disk: Disk, target: Path) -> Path:
-    """Return an unused temporary name for *target*."""
     temporary = target.with_name(f"{target.name}{names.TMP}")
     if os.path.lexists(temporary):
         disk.unlink(temporary)

@@ -73,6 +73,5 @@ def with_entries(head: Head, entries: Iterable[HeadEntry]) -> Head:
 
 
 def with_gaps(head: Head, dropped: Iterable[Gap]) -> Head:
-    """Add the `unrecorded_gaps` to the head."""
     gaps = unrecorded(head, dropped)
     return replace(reaching_back(head, gaps[0].start), gaps=joined(head.gaps, gaps)) if gaps else head

@@ -46,7 +46,7 @@ class Known:
         return None if topic is None else topic.partitions.get(replica.id.partition)
 
     def _placement(self, replica: Replica) -> Placement | None:
-        """None also if the replica is not archived, or cannot be yet."""
+        """Like `get_placement`, but also None if the replica is not archived, or cannot be yet."""
         return self.get_placement(replica) if self.is_wanted(replica) and not replica.is_provisional else None
 
     def _get_topic(self, replica: Replica) -> ClusterTopic | None:

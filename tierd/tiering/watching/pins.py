@@ -169,7 +169,6 @@ class Pins:
         del self._parts[old]
 
     def left_behind(self, part: PartitionId) -> None:
-        """Record that the broker no longer has the partition's log."""
         if part in self._parts:
             self._parts[part] = replace(self._parts[part], bases=())
 

@@ -26,8 +26,6 @@ _LONGEST_NAME = 255
 
 
 class _DirectoryListing(NamedTuple):
-    """The result of the last listing of a partition directory."""
-
     mark: tuple[int, int] | None
     """Its inode and mtime. None forces a new listing."""
     replica: Replica | None

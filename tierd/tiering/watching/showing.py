@@ -92,7 +92,7 @@ class Showing:
         return in_a_row(pinned, copied_to) if self._partial is None else Stock(self.folder, (self._partial,))
 
     def _build_partial(self, pinned: Stock, copied_to: int) -> SegmentView | None:
-        """Blocking."""
+        """Build the partial segment that must be uploaded first, if one is needed. Blocking."""
         first, diverged, partial = across(pinned.stable, copied_to), self.torn, None
         if first is not None:
             partial = cut_out(self.pins.disk, pinned.directory, self.folder, first, copied_to, first.next_base)

@@ -22,7 +22,6 @@ class Telling:
     _has_changes: asyncio.Event = field(default_factory=asyncio.Event)
 
     def tell(self, partitions: Iterable[FollowedPartition]) -> None:
-        """Set the complete list of current replicas."""
         current = {partition.id: partition for partition in partitions}
         for part in self._current.keys() - current.keys():
             self._changed.pop(part, None)

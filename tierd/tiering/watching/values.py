@@ -115,8 +115,6 @@ class Ends:
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """A partition's leader and in-sync replicas, according to the cluster metadata."""
-
     leader: int | None
     """None if the partition has no leader."""
     in_sync: frozenset[int]

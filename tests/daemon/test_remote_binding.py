@@ -11,8 +11,7 @@ from tierd.config.load import Options, load
 from tierd.config.state_files import CATALOG, REGISTRY
 from tierd.daemon import state
 from tierd.daemon.remote_binding import check_remote, record_remote, with_stored_remote
-from tierd.tiering.catalog import Catalog
-from tierd.tiering.opening import ARCHIVE, HELD_EPOCH
+from tierd.tiering.catalog import ARCHIVE, HELD_EPOCH, Catalog
 
 URL, TYPO = "s3://archive/k/", "s3://archve/k/"
 ARCHIVE_ID = Uuid(b"0123456789abcdef")

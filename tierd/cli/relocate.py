@@ -22,8 +22,7 @@ from tierd.daemon.state import archive_id, stored_remote
 from tierd.remote.failures import printable
 from tierd.remote.open import open_store
 from tierd.storage.disk import PosixDisk
-from tierd.tiering.catalog import Catalog
-from tierd.tiering.opening import ARCHIVE
+from tierd.tiering.catalog import ARCHIVE, Catalog
 from tierd.tiering.relocation import check_copy
 
 _MAX_LISTED_PROBLEMS = 1000

@@ -139,7 +139,7 @@ def _with_stored_remote(settings: Settings) -> Settings:
 
 
 def _local_state(settings: Settings) -> LocalState | None:
-    from tierd.tiering.opening import HELD_EPOCH  # slow to import
+    from tierd.tiering.catalog import HELD_EPOCH  # slow to import
 
     path = settings.state_dir / CATALOG
     if not path.exists():

@@ -20,8 +20,7 @@ from tierd.config.problem import without_credentials
 from tierd.config.state_files import CATALOG, COPIES, REGISTRY
 from tierd.daemon import state
 from tierd.storage.database import DatabaseDamaged, set_aside
-from tierd.tiering.catalog import Catalog
-from tierd.tiering.opening import ARCHIVE, HELD_EPOCH
+from tierd.tiering.catalog import ARCHIVE, HELD_EPOCH, Catalog
 
 log = logging.getLogger(__name__)
 

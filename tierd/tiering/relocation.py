@@ -16,10 +16,9 @@ from tierd.remote.heads import Head, read_head
 from tierd.remote.keys import SegmentName
 from tierd.remote.open import Bucket
 from tierd.remote.topics import read_topic
-from tierd.tiering.catalog import Catalog
+from tierd.tiering.catalog import HELD_EPOCH, Catalog
 from tierd.tiering.lifecycle import CopyState
 from tierd.tiering.losses import Losses, faults
-from tierd.tiering.opening import HELD_EPOCH
 from tierd.tiering.options import TopicState
 from tierd.tiering.rows import CatalogPartition, CatalogSegment
 

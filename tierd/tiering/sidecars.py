@@ -25,8 +25,6 @@ from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.snapshots import snapshot_at
 from tierd.tiering.walk import BatchAt, SegmentWalker, walk_file
 
-EPOCHS_FILE = "leader-epoch-checkpoint"
-
 
 @dataclass(frozen=True, slots=True)
 class Sidecars:
@@ -178,8 +176,12 @@ def _leader_epochs(directory: Path, segment: SegmentView, validator: SegmentWalk
     """Return the checkpoint's epochs that start before the segment ends. Use the batches' epochs where it lacks
     them."""
     try:
-        raw = (directory / EPOCHS_FILE).read_bytes()
-        entries = [epoch for epoch in parse_epochs(raw, EPOCHS_FILE) if epoch.start_offset < segment.next_base]
+        raw = (directory / names.LEADER_EPOCH_CHECKPOINT).read_bytes()
+        entries = [
+            epoch
+            for epoch in parse_epochs(raw, names.LEADER_EPOCH_CHECKPOINT)
+            if epoch.start_offset < segment.next_base
+        ]
     except (FileNotFoundError, CorruptFile):
         entries = []
     known = {entry.epoch: entry.start_offset for entry in entries}

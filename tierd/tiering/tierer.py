@@ -23,7 +23,7 @@ from tierd.storage.disk import PosixDisk
 from tierd.storage.setaside import SetAside
 from tierd.storage.view import PartitionView, Seed
 from tierd.tiering.bucket_look import look_at_bucket, look_at_settings
-from tierd.tiering.catalog import Catalog
+from tierd.tiering.catalog import ARCHIVE, Catalog
 from tierd.tiering.checking import Check
 from tierd.tiering.claim_ownership import BucketClaimOwnership
 from tierd.tiering.claiming import Claiming, Taken
@@ -37,7 +37,7 @@ from tierd.tiering.keys import check_keys
 from tierd.tiering.lifecycle import CopyState
 from tierd.tiering.losses import Losses
 from tierd.tiering.numbered_files import NumberedFiles, newest_access, newest_groups
-from tierd.tiering.opening import ARCHIVE, Pulse, Survey, Surveyed
+from tierd.tiering.opening import Pulse, Survey, Surveyed
 from tierd.tiering.options import OpenReport, OpenRequest, TiererOptions, TopicState
 from tierd.tiering.ownership import Ownership
 from tierd.tiering.pausing import Pause, Paused, keep_pause

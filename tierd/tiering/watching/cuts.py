@@ -14,13 +14,13 @@ from tierd.base.errors import CorruptFile
 from tierd.remote.open import Bucket
 from tierd.storage import names
 from tierd.storage.aborted import AbortedEntries
+from tierd.storage.names import LEADER_EPOCH_CHECKPOINT
 from tierd.storage.scan import read_header
 from tierd.storage.txnindex import encode_txn_index
 from tierd.storage.view import SegmentView
 from tierd.tiering.restore.pieces import piece_below, whole
 from tierd.tiering.restore.segment import fetch_segment
 from tierd.tiering.segments import RemoteSegment
-from tierd.tiering.sidecars import EPOCHS_FILE
 from tierd.tiering.snapshots import snapshot_at
 from tierd.tiering.watching.pin_files import copy_bytes
 
@@ -134,5 +134,5 @@ def _write_txn_index(source: Path, folder: Path, segment: SegmentView, start: in
 
 
 def _copy_epochs(source: Path, folder: Path) -> None:
-    if (source / EPOCHS_FILE).exists():
-        shutil.copyfile(source / EPOCHS_FILE, folder / EPOCHS_FILE)
+    if (source / LEADER_EPOCH_CHECKPOINT).exists():
+        shutil.copyfile(source / LEADER_EPOCH_CHECKPOINT, folder / LEADER_EPOCH_CHECKPOINT)

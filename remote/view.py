@@ -50,12 +50,36 @@ class RemotePartition:
     """Why its head in the bucket cannot be read; None once it has been written again."""
 
 
+class WaitReason(StrEnum):
+    """The values appear in `--json` output. `reasons.NEXT_STEPS` has the remedy for each."""
+
+    ACTIVE = "active"
+    UNFLUSHED = "unflushed"
+    EXPIRED = "passed"
+    OPEN_TRANSACTION = "pinned"
+    CLEANING = "cleaning"
+    UNCLEANED = "uncleaned"
+    LAG = "lag"
+    COPYING = "copying"
+    QUOTA = "quota"
+    HUNG = "hung"
+    RETRYING = "retrying"
+    CLAIM = "claim"
+    UNTIERED = "untiered"
+    INTERNAL = "internal"
+    PAUSED = "paused"
+    UNKNOWN = "unknown"
+    LOST = "lost"
+    READ_ONLY = "read-only"
+    DUE = "due"
+    CLOCK = "clock"
+
+
 @dataclass(frozen=True, slots=True)
 class Waiting:
     """The one reason that the next closed segment is not copied now."""
 
-    reason: str
-    """One of `reasons.NEXT_STEPS`."""
+    reason: WaitReason
     detail: str
 
 

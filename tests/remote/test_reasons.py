@@ -6,10 +6,11 @@ from pathlib import Path
 
 from tierd.broker.status import untiered
 from tierd.remote.reasons import NEXT_STEPS, next_step
+from tierd.remote.view import WaitReason
 
 ROOT = Path(__file__).resolve().parents[2]
 SOURCES = [*(ROOT / "tierd").rglob("*.py"), *(ROOT / "remote").glob("*.py"), *(ROOT / "storage").glob("*.py")]
-GIVERS = {"Waiting": 0, "Why": 0, "_about": 1}
+GIVERS = {"Why": 0, "_about": 1}
 """Which argument of each is the reason."""
 
 
@@ -25,7 +26,7 @@ def given(tree: ast.AST) -> Iterator[str]:
 
 
 def test_each_reason_is_in_the_table() -> None:
-    reasons = {reason for path in SOURCES for reason in given(ast.parse(path.read_text()))}
+    reasons = {reason for path in SOURCES for reason in given(ast.parse(path.read_text()))} | set(WaitReason)
     assert reasons >= {"pinned", "retrying", "untiered", "kept", "due"}, "the search finds what is there"
     assert reasons <= NEXT_STEPS.keys()
     assert NEXT_STEPS.keys() <= reasons | {"offline"}, "the table has none that nobody gives"

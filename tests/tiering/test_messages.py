@@ -33,6 +33,7 @@ from tierd.remote.view import (
     RemotePartition,
     RemoteStatus,
     Waiting,
+    WaitReason,
 )
 from tierd.storage.retention import Rule, Staying
 from tierd.storage.view import AbortedTxn, FollowedPartition, Seed, SegmentView, TimestampOffset
@@ -64,7 +65,7 @@ CLAIM = Claim(state=ClaimState.HELD, epoch=3, detail="x")
 REMOTE = RemotePartition(id=PART, start=1, copied_to=None, log_start=2, size_bytes=3, leader_epoch=4)
 TOPIC = TopicState(topic="t", topic_id=PART.topic_id, partitions=2, config={"a": "b"}, created_ms=1, deleted_ms=None)
 KEY = KeyUse(key_id="k", file=None, active=True, segments=1, bytes=2)
-WAITING = Waiting("pinned", "producer 7")
+WAITING = Waiting(WaitReason.OPEN_TRANSACTION, "producer 7")
 PARTS = (ArchivedPartition(remote=REMOTE, log_start=1, readable_to=2, log_end=3, epochs=(EpochStart(4, 1),)),)
 ARCHIVED = ArchivedTopic(name="t", topic_id=PART.topic_id, created_ms=5, config={"a": "b"}, partitions=PARTS)
 

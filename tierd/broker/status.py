@@ -13,13 +13,13 @@ from tierd.broker.partitions import Partitions
 from tierd.broker.ports import RemoteTier
 from tierd.broker.problems import problems
 from tierd.config.resolve import LOCAL_ONLY_TOPICS
-from tierd.remote.view import RemotePartition, RemoteStatus, Waiting
+from tierd.remote.view import RemotePartition, RemoteStatus, Waiting, WaitReason
 from tierd.storage.followed import FollowedLog
 
-NO_BUCKET = Waiting("untiered", "tierd runs without a bucket")
-NOT_TIERED = Waiting("untiered", "remote.storage.enable is false")
-INTERNAL = Waiting("internal", "Kafka's internal topics are not tiered")
-UNKNOWN = Waiting("unknown", "the tierer is not responding")
+NO_BUCKET = Waiting(WaitReason.UNTIERED, "tierd runs without a bucket")
+NOT_TIERED = Waiting(WaitReason.UNTIERED, "remote.storage.enable is false")
+INTERNAL = Waiting(WaitReason.INTERNAL, "Kafka's internal topics are not tiered")
+UNKNOWN = Waiting(WaitReason.UNKNOWN, "the tierer is not responding")
 TIERER_WAIT_S = 5.0
 """Timeout for the tierer's part of the status. Status and metrics matter most when the tierer hangs."""
 
@@ -168,7 +168,7 @@ def _waiting(partition: Partition, tierer: RemoteStatus | None, has_tier: bool) 
 def local_waiting(partition: Partition, *, has_tier: bool) -> Waiting | None:
     """Return the local reason why the partition is not uploaded, if there is one."""
     if partition.log.read_only is not None:
-        return Waiting("read-only", partition.log.read_only)
+        return Waiting(WaitReason.READ_ONLY, partition.log.read_only)
     return None if has_tier and partition.tiered else untiered(partition.name.topic, has_tier=has_tier)
 
 

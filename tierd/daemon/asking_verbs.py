@@ -17,7 +17,7 @@ from tierd.daemon.failures import all_failures
 from tierd.ipc.calls import Reply
 from tierd.ipc.calls import Request as TiererRequest
 from tierd.remote.failures import Operation, printable
-from tierd.remote.view import Waiting
+from tierd.remote.view import Waiting, WaitReason
 from tierd.tiering import messages as m
 from tierd.tiering.costs import cost_document
 from tierd.tiering.link import TierLink
@@ -142,7 +142,7 @@ class AskingVerbs:
         try:
             found = await self._ask(m.ExplainPartition(partition.id))
         except RemoteUnavailable as error:
-            return self._alone(partition, Waiting("unknown", str(error)))
+            return self._alone(partition, Waiting(WaitReason.UNKNOWN, str(error)))
         copy, local = found.copy, found.local
         if copy is not None and copy.reason == "pinned":
             copy = replace(copy, detail=f"{copy.detail}; {await self._transaction(partition)}")

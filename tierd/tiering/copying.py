@@ -14,7 +14,7 @@ from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId
 from tierd.remote.errors import ClaimLost
 from tierd.remote.failures import Failure, Operation, error_text, is_permanent, printable
-from tierd.remote.view import Waiting
+from tierd.remote.view import Waiting, WaitReason
 from tierd.remote.watched import WatchedStore
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.copier import Abandoned
@@ -148,8 +148,8 @@ class Copying:
         lost = self._context.losses.of(part)
         if not lost:
             waiting = why_waiting(view, inputs)
-            if waiting is not None and waiting.reason == "claim" and self._context.claim.detail:
-                return Waiting("claim", f"{waiting.detail}: {self._context.claim.detail}")
+            if waiting is not None and waiting.reason is WaitReason.CLAIM and self._context.claim.detail:
+                return Waiting(WaitReason.CLAIM, f"{waiting.detail}: {self._context.claim.detail}")
             return waiting
         _, unrepairable = plan_mends(view, inputs, self._lost_ranges(part))
         first = next((loss for loss in lost if (loss.base, loss.next_base) in unrepairable), lost[0])
@@ -159,7 +159,7 @@ class Copying:
             )
         else:
             outcome = "the local segment will be uploaded again" + (f"; {inputs.retrying}" if inputs.retrying else "")
-        return Waiting("lost", f"offsets {first.base} to {first.next_base - 1}: {first.why}; {outcome}")
+        return Waiting(WaitReason.LOST, f"offsets {first.base} to {first.next_base - 1}: {first.why}; {outcome}")
 
     def _next_segment(self, part: PartitionId, attempt: Attempt) -> SegmentView | None:
         """Return the next segment to upload. Repairs come first, except for one that has just failed."""
@@ -252,14 +252,18 @@ class Copying:
         """Run retention early, because an expired segment blocks the later ones until the log start offset passes
         it."""
         now_ms = self._context.clock.monotonic_ms()
-        if waiting is None or waiting.reason != "passed" or now_ms < attempt.passed_ms + _EXPIRY_REQUEST_INTERVAL_MS:
+        if (
+            waiting is None
+            or waiting.reason is not WaitReason.EXPIRED
+            or now_ms < attempt.passed_ms + _EXPIRY_REQUEST_INTERVAL_MS
+        ):
             return
         attempt.passed_ms = now_ms
         self._on_expired(part)
 
     def _schedule_recheck(self, part: PartitionId, waiting: Waiting | None) -> None:
         """Poll a partition whose wait can end through time alone, without a change that would wake it."""
-        if waiting is None or waiting.reason not in ("uncleaned", "lag"):
+        if waiting is None or waiting.reason not in (WaitReason.UNCLEANED, WaitReason.LAG):
             return
         self._deferred.add(part)
         if self._recheck_timer is None:

@@ -7,7 +7,7 @@ timestamp in the future cannot prevent deletion.
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from tierd.remote.view import ClaimState, Waiting
+from tierd.remote.view import ClaimState, Waiting, WaitReason
 from tierd.storage.retention import local_going, total_going
 from tierd.storage.view import PartitionView, SegmentView
 
@@ -119,29 +119,31 @@ def why_waiting(view: PartitionView, inputs: CopyFacts) -> Waiting | None:
     if inputs.copying is not None:
         progress = f"segment {inputs.copying} has been uploading for {inputs.copying_ms // 1000} s"
         if inputs.silent_ms >= HUNG_MS:
-            return Waiting("hung", f"{progress}; the bucket has not responded for {inputs.silent_ms // 1000} s")
+            return Waiting(
+                WaitReason.HUNG, f"{progress}; the bucket has not responded for {inputs.silent_ms // 1000} s"
+            )
         if inputs.quota is not None:
-            return Waiting("quota", f"{progress}, throttled by {inputs.quota}")
-        return Waiting("copying", progress)
+            return Waiting(WaitReason.QUOTA, f"{progress}, throttled by {inputs.quota}")
+        return Waiting(WaitReason.COPYING, progress)
     if inputs.retrying is not None:
-        return Waiting("retrying", inputs.retrying)
-    return Waiting("copying", f"segment {segment.base} is next, {len(plan.segments)} in the queue")
+        return Waiting(WaitReason.RETRYING, inputs.retrying)
+    return Waiting(WaitReason.COPYING, f"segment {segment.base} is next, {len(plan.segments)} in the queue")
 
 
 def _blocked(view: PartitionView, inputs: CopyFacts, *, pausing: bool = True) -> Waiting | None:
     """Return what blocks all uploads of the partition. A pause is reported only with *pausing*."""
     if not view.settings.remote_storage_enable:
-        return Waiting("untiered", "remote.storage.enable=false")
+        return Waiting(WaitReason.UNTIERED, "remote.storage.enable=false")
     if pausing and view.settings.remote_log_copy_disable:
-        return Waiting("paused", "remote.log.copy.disable=true")
+        return Waiting(WaitReason.PAUSED, "remote.log.copy.disable=true")
     if pausing and inputs.paused is not None:
-        return Waiting("paused", inputs.paused)
+        return Waiting(WaitReason.PAUSED, inputs.paused)
     if view.cleaning:
-        return Waiting("cleaning", "its closed segments are being compacted")
+        return Waiting(WaitReason.CLEANING, "its closed segments are being compacted")
     if inputs.claim is not ClaimState.HELD:
-        return Waiting("claim", f"the claim on the bucket is {inputs.claim.value}")
+        return Waiting(WaitReason.CLAIM, f"the claim on the bucket is {inputs.claim.value}")
     if not inputs.loaded:
-        return Waiting("unknown", "the partition's remote state is not known yet")
+        return Waiting(WaitReason.UNKNOWN, "the partition's remote state is not known yet")
     return None
 
 
@@ -149,15 +151,15 @@ def _wait_for_expiry(segment: SegmentView, inputs: CopyFacts) -> Waiting | None:
     """Later segments also wait until the log start offset has advanced, so that uploads stay contiguous."""
     if segment.next_base > inputs.passed_to:
         return None
-    return Waiting("passed", f"segment {segment.base} has expired and will be deleted without being uploaded")
+    return Waiting(WaitReason.EXPIRED, f"segment {segment.base} has expired and will be deleted without being uploaded")
 
 
 def _wait_for_stability(view: PartitionView, segment: SegmentView) -> Waiting | None:
     if segment.next_base > view.last_stable:
         detail = view.pinned_by or f"the last stable offset is {view.last_stable}"
-        return Waiting("pinned", f"segment {segment.base} ends at {segment.next_base}: {detail}")
+        return Waiting(WaitReason.OPEN_TRANSACTION, f"segment {segment.base} ends at {segment.next_base}: {detail}")
     if segment.next_base > view.recovery_point:
-        return Waiting("unflushed", f"segment {segment.base} is not flushed beyond {view.recovery_point}")
+        return Waiting(WaitReason.UNFLUSHED, f"segment {segment.base} is not flushed beyond {view.recovery_point}")
     return None
 
 
@@ -170,7 +172,7 @@ def _wait_for_compaction(view: PartitionView, segment: SegmentView, now_ms: int)
     if limit_ms is not None and now_ms - segment.append_ms >= limit_ms:
         return None
     until = "" if limit_ms is None else f", for at most {limit_ms} ms after its last append"
-    return Waiting("uncleaned", f"segment {segment.base} is waiting for compaction{until}")
+    return Waiting(WaitReason.UNCLEANED, f"segment {segment.base} is waiting for compaction{until}")
 
 
 def _wait_for_lag(view: PartitionView, segment: SegmentView, now_ms: int) -> Waiting | None:
@@ -178,13 +180,15 @@ def _wait_for_lag(view: PartitionView, segment: SegmentView, now_ms: int) -> Wai
     age_ms, lag_ms = now_ms - segment.append_ms, view.settings.tierd_copy_lag_ms
     if not 0 <= age_ms < lag_ms:
         return None
-    return Waiting("lag", f"tierd.copy.lag.ms delays segment {segment.base} for another {(lag_ms - age_ms) // 1000} s")
+    return Waiting(
+        WaitReason.LAG, f"tierd.copy.lag.ms delays segment {segment.base} for another {(lag_ms - age_ms) // 1000} s"
+    )
 
 
 def _wait_for_roll(view: PartitionView, ready: Sequence[SegmentView]) -> Waiting | None:
     if ready or view.active_bytes == 0:
         return None
-    return Waiting("active", f"segment {view.active_base} is still active ({view.active_bytes} bytes)")
+    return Waiting(WaitReason.ACTIVE, f"segment {view.active_base} is still active ({view.active_bytes} bytes)")
 
 
 def thin_to(view: PartitionView, remote: Iterable[SegmentView]) -> int:

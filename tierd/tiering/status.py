@@ -4,7 +4,7 @@ import asyncio
 from pathlib import Path
 
 from tierd.base.ids import PartitionId
-from tierd.remote.view import RemoteStatus, Waiting
+from tierd.remote.view import RemoteStatus, Waiting, WaitReason
 from tierd.storage.view import SegmentView
 from tierd.tiering.copying import Copying
 from tierd.tiering.dropping import notes
@@ -21,7 +21,9 @@ async def statuses(state: TierState, copying: Copying, trouble: str | None) -> l
     for row in state.catalog.partitions():
         waiting = copying.waiting(row.part) if row.part in state.views else None
         if waiting is None and trouble is not None:
-            waiting = Waiting("clock" if state.held else "claim", f"evictions and deletes wait: {trouble}")
+            waiting = Waiting(
+                WaitReason.CLOCK if state.held else WaitReason.CLAIM, f"evictions and deletes wait: {trouble}"
+            )
         oldest_ms = _oldest_ms(state, copying, row.part)
         rows.append(RemoteStatus(remote=state.remote(row.part), oldest_uncopied_ms=oldest_ms, waiting=waiting))
         if len(rows) % _A_TURN == 0:

@@ -7,7 +7,7 @@ from tierd.base.ids import PartitionId
 from tierd.ipc.calls import Call
 from tierd.remote.failures import summarize
 from tierd.remote.key_limits import check_topic_name
-from tierd.remote.view import RemoteStatus, Waiting
+from tierd.remote.view import RemoteStatus, Waiting, WaitReason
 from tierd.tiering import ahead
 from tierd.tiering import messages as m
 from tierd.tiering.dropping import note
@@ -105,4 +105,4 @@ def _with(dropped: str | None, why: Why | None) -> Why | None:
 def _trouble(tierer: Tierer) -> Waiting | None:
     """What keeps all evictions and deletes from being done."""
     why = tierer.retention.trouble()
-    return None if why is None else Waiting("clock" if tierer.state.held else "claim", why)
+    return None if why is None else Waiting(WaitReason.CLOCK if tierer.state.held else WaitReason.CLAIM, why)

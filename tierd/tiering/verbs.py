@@ -9,7 +9,7 @@ from enum import StrEnum
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId
 from tierd.remote.failures import BUCKET_ERRORS, Failure, Operation, is_permanent, printable
-from tierd.remote.view import Claim, ClaimState, Waiting
+from tierd.remote.view import Claim, ClaimState, Waiting, WaitReason
 from tierd.remote.watched import WatchedStore
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.copying import Copying
@@ -22,8 +22,10 @@ _TRIES = 3
 """So many failures in a row, the last one during the verb, and the verb says that the bucket does not answer."""
 _ANSWER_S = 10
 """A bucket that says nothing for so long counts as one that does not answer."""
-_STUCK = frozenset({"pinned", "paused", "lost", "uncleaned", "lag"})
-_SOON = frozenset({"unflushed", "cleaning", "passed"})
+_STUCK = frozenset(
+    {WaitReason.OPEN_TRANSACTION, WaitReason.PAUSED, WaitReason.LOST, WaitReason.UNCLEANED, WaitReason.LAG}
+)
+_SOON = frozenset({WaitReason.UNFLUSHED, WaitReason.CLEANING, WaitReason.EXPIRED})
 """Reasons that go by themselves, and soon."""
 
 
@@ -130,7 +132,7 @@ class Verbs:
                 else:
                     segments, fault = await self._retention.evictable(view.id)
                     if fault is not None:
-                        damaged.append(self._row(view, Waiting("lost", fault)))
+                        damaged.append(self._row(view, Waiting(WaitReason.LOST, fault)))
                 if segments:
                     rows.append(_planned(view, segments))
         except BUCKET_ERRORS as error:
@@ -274,9 +276,9 @@ class Verbs:
         rows = []
         for part, view in self._state.views.items():
             waiting = self._copying.waiting(part)
-            if waiting is None or waiting.reason in ("active", "untiered"):
+            if waiting is None or waiting.reason in (WaitReason.ACTIVE, WaitReason.UNTIERED):
                 continue
-            if waiting.reason != "lost" and not self._copying.uncopied(part):
+            if waiting.reason is not WaitReason.LOST and not self._copying.uncopied(part):
                 continue
             rows.append(self._row(view, waiting))
         return rows
@@ -339,7 +341,7 @@ def unclaimed(claim: Claim) -> VerbResult | None:
 
 def _lost_or_done(left: Sequence[VerbRow]) -> tuple[Outcome, str]:
     """What the bucket has lost keeps the disk from being emptied: it must not end as if all were well."""
-    lost = next((row.waiting.detail for row in left if row.waiting.reason == "lost"), None)
+    lost = next((row.waiting.detail for row in left if row.waiting.reason is WaitReason.LOST), None)
     return (Outcome.DONE, "") if lost is None else (Outcome.PINNED, lost)
 
 

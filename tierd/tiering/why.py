@@ -9,7 +9,7 @@ from typing import Any
 from tierd.base.clock import utc
 from tierd.config.units import show_bytes, show_ms
 from tierd.remote.reasons import next_step
-from tierd.remote.view import Waiting
+from tierd.remote.view import Waiting, WaitReason
 from tierd.storage.retention import Going, local_going, total_going
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.lifecycle import CopyState
@@ -70,7 +70,7 @@ def why_local(
     if not going:
         assert staying is not None
         if not staying.copied:
-            why = waiting or Waiting("unknown", "nobody says why")
+            why = waiting or Waiting(WaitReason.UNKNOWN, "nobody says why")
             return _about(staying.segment, why.reason, f"it is not in the bucket: {why.detail}")
         return _about(staying.segment, "kept", _local_limits(view))
     first = going[0]
@@ -106,7 +106,7 @@ def why_remote(
         return _about(segment, "within limits", _total_limits(view))
     if leaving[0].at_ms > now_ms:
         return _about(segment, "within limits", _until(view, leaving[0]))
-    due = Waiting("due", f"{leaving[0].rule} lets it go") if trouble is None else trouble
+    due = Waiting(WaitReason.DUE, f"{leaving[0].rule} lets it go") if trouble is None else trouble
     return _about(segment, due.reason, due.detail)
 
 

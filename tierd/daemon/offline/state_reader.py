@@ -16,7 +16,7 @@ from tierd.config.model import Settings
 from tierd.config.state_files import ARCHIVE_DATA, CATALOG, REGISTRY
 from tierd.config.topic import TopicSettings
 from tierd.daemon.state import stored_remote
-from tierd.remote.view import RemotePartition, Waiting
+from tierd.remote.view import RemotePartition, Waiting, WaitReason
 from tierd.storage import names
 from tierd.storage.checkpoints import read_checkpoint
 from tierd.storage.database import DatabaseDamaged
@@ -26,7 +26,7 @@ from tierd.storage.timeindex import TimeIndex
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.catalog import Catalog
 
-STOPPED = Waiting("unknown", "tierd is not running")
+STOPPED = Waiting(WaitReason.UNKNOWN, "tierd is not running")
 _UNKNOWN_TOPIC_ID = Uuid(bytes(16))
 """Placeholder for a missing topic id. The catalog has no rows under it."""
 

@@ -329,7 +329,7 @@ def test_what_was_cleaned_before_a_full_disk_is_good(suffix: str, writer: Writer
     bases = [source.base for source in job.sources]
     told: list[int] = []
     disk = _FullAt(f"{bases[2]:020d}.{suffix}.cleaned")
-    with pytest.raises(DiskFull, match="free space on this file system"):
+    with pytest.raises(DiskFull, match="no room"):
         Cleaner(job, disk, lambda group: told.append(group.base), lambda: False).run()
     assert told == bases[:2]
     assert not list(writer.log.directory.glob(f"{bases[2]:020d}.*.cleaned"))

@@ -190,7 +190,7 @@ def test_what_went_wrong_is_told_once_and_tried_again(damaged: Damaged, monkeypa
     with monkeypatch.context() as patched:
         patched.setattr(PosixDisk, "write_new", no_room)
         damaged.thread.work()
-    with pytest.raises(DiskFull, match="free space on this file system"):
+    with pytest.raises(DiskFull, match="no room"):
         slice_bytes(damaged.log, damaged.base)
     begun(damaged)
     through(damaged)

@@ -1,4 +1,4 @@
-"""`python -m bench [ROW...]`: measure tierd, bare loops and a real Kafka in one interleaved run."""
+"""`python -m bench [ROW...]`: measures tierd, the baselines and Kafka in one interleaved run."""
 
 import shutil
 import tempfile
@@ -13,19 +13,19 @@ from bench.measure import MIB, Others
 from bench.rows import Row, Run
 from bench.servers import Server
 
-LocalRow = Callable[[list[Server], Run], Row]
-OwnRow = Callable[[Run], table.AnyRow | Sequence[table.AnyRow]]
+LocalBenchmark = Callable[[list[Server], Run], Row]
+StandaloneBenchmark = Callable[[Run], table.AnyRow | Sequence[table.AnyRow]]
 
-LOCAL: dict[str, LocalRow] = {
-    "produce-64k": lambda them, run: rows.produce(them, run, 64 * 1024),
-    "produce-1m": lambda them, run: rows.produce(them, run, MIB),
-    "librdkafka-64k": lambda them, run: rows.produce_librdkafka(them, run, 64 * 1024),
-    "librdkafka-1m": lambda them, run: rows.produce_librdkafka(them, run, MIB),
-    "fetch-1m": lambda them, run: rows.local_fetch(them, run, MIB),
-    "fetch-8m": lambda them, run: rows.local_fetch(them, run, 8 * MIB),
-    "fetch-50m": lambda them, run: rows.local_fetch(them, run, 50 * MIB),
+LOCAL: dict[str, LocalBenchmark] = {
+    "produce-64k": lambda targets, run: rows.produce(targets, run, 64 * 1024),
+    "produce-1m": lambda targets, run: rows.produce(targets, run, MIB),
+    "librdkafka-64k": lambda targets, run: rows.produce_librdkafka(targets, run, 64 * 1024),
+    "librdkafka-1m": lambda targets, run: rows.produce_librdkafka(targets, run, MIB),
+    "fetch-1m": lambda targets, run: rows.local_fetch(targets, run, MIB),
+    "fetch-8m": lambda targets, run: rows.local_fetch(targets, run, 8 * MIB),
+    "fetch-50m": lambda targets, run: rows.local_fetch(targets, run, 50 * MIB),
 }
-OWN: dict[str, OwnRow] = {
+STANDALONE: dict[str, StandaloneBenchmark] = {
     "recovery": opening_rows.recovery,
     "start": opening_rows.many_segments,
     "compaction-100": lambda run: cleaning_rows.compaction(run, 100),
@@ -38,19 +38,21 @@ OWN: dict[str, OwnRow] = {
     "crowd-produce-tls": lambda run: crowd_rows.crowds(run, "produce", tls=True),
     "crowd-fetch-tls": lambda run: crowd_rows.crowds(run, "fetch", tls=True),
 }
-"""Rows that start servers of their own."""
-NAMES = [*LOCAL, *OWN]
+"""Benchmarks that start their own servers."""
+NAMES = [*LOCAL, *STANDALONE]
 
 
 @click.command()
 @click.argument("names", metavar="[ROW]...", nargs=-1, type=click.Choice(NAMES))
-@click.option("--rounds", default=3, show_default=True, help="Counted ones; one more comes before.")
-@click.option("--mib", default=512, show_default=True, help="MiB moved by each server in each round.")
-@click.option("--kafka/--no-kafka", default=True, help="A real Kafka beside it (Java 17 and Maven); by default on.")
-@click.option("--cold", is_flag=True, help="Recovery finds nothing in the page cache.")
-@click.option("--segments", default=10_000, show_default=True, help="Closed ones that the row `start` finds.")
-@click.option("--json", "json_file", type=click.Path(dir_okay=False, path_type=Path), help="Write the figures there.")
-@click.option("--place", type=click.Path(file_okay=False, path_type=Path), help="Where data goes; by default /tmp.")
+@click.option("--rounds", default=3, show_default=True, help="Measured rounds, after one warm-up round.")
+@click.option("--mib", default=512, show_default=True, help="MiB transferred per server and round.")
+@click.option("--kafka/--no-kafka", default=True, help="Also measure Kafka (needs Java 17 and Maven). Default: on.")
+@click.option("--cold", is_flag=True, help="Drop the logs from the page cache before recovery.")
+@click.option("--segments", default=10_000, show_default=True, help="Closed segments in the `start` benchmark.")
+@click.option(
+    "--json", "json_file", type=click.Path(dir_okay=False, path_type=Path), help="Write the results to this file."
+)
+@click.option("--place", type=click.Path(file_okay=False, path_type=Path), help="Data directory. Default: /tmp.")
 def main(
     names: Sequence[str],
     rounds: int,
@@ -61,40 +63,43 @@ def main(
     json_file: Path | None,
     place: Path | None,
 ) -> None:
-    """Measure what ROWs ask for (all of them by default); progress on stderr, the table on stdout."""
-    wanted = [name for name in NAMES if name in names or not names]
-    others = Others()
+    """Run the given benchmarks, or all of them. Progress goes to stderr and the tables to stdout."""
+    selected = [name for name in NAMES if name in names or not names]
+    background = Others()
     folder = Path(tempfile.mkdtemp(prefix="tierd-bench-", dir=place))
     run = Run(folder, mib * MIB, rounds, lambda text: click.echo(text, err=True), kafka, cold, segments)
     try:
-        measured: list[table.AnyRow] = [*_local(wanted, run)]
-        for name in wanted:
-            if name in OWN:
-                found = OWN[name](run)
-                measured += found if isinstance(found, Sequence) else [found]
+        measured: list[table.AnyRow] = [*_run_local(selected, run)]
+        for name in selected:
+            if name in STANDALONE:
+                result = STANDALONE[name](run)
+                measured += result if isinstance(result, Sequence) else [result]
     finally:
         shutil.rmtree(folder, ignore_errors=True)
-    machine = f"{servers.machine()}. {rounds} rounds of {mib} MiB; others had {others.percent():.0f} % of the CPU."
+    machine = (
+        f"{servers.machine()}. {rounds} rounds of {mib} MiB; other processes used {background.percent():.0f} % of the "
+        "CPU."
+    )
     click.echo(f"{machine}\n\n{table.markdown(measured)}")
     if json_file is not None:
         json_file.write_text(table.as_json(measured, machine) + "\n")
 
 
-def _local(wanted: Sequence[str], run: Run) -> list[Row]:
-    """One tierd without a bucket and one Kafka for all of these rows."""
-    wanted = [name for name in wanted if name in LOCAL]
-    if not wanted:
+def _run_local(selected: Sequence[str], run: Run) -> list[Row]:
+    """Run the selected local benchmarks, which share one tierd without a bucket and one Kafka."""
+    selected = [name for name in selected if name in LOCAL]
+    if not selected:
         return []
     with ExitStack() as stack:
-        them = [stack.enter_context(servers.tierd(run.place / "local"))]
+        targets = [stack.enter_context(servers.tierd(run.place / "local"))]
         kafka = stack.enter_context(servers.kafka(run.place / "kafka")) if run.with_kafka else None
         if kafka is not None:
-            run.said("Kafka's first GiB, to warm it up")
+            run.said("warming up Kafka with 1 GiB")
             rows.warm_up(kafka)
-            them.append(kafka)
+            targets.append(kafka)
         elif run.with_kafka:
-            run.said("no Kafka: Java 17 or Maven is missing")
-        return [LOCAL[name](them, run) for name in wanted]
+            run.said("skipping Kafka: Java 17 or Maven is missing")
+        return [LOCAL[name](targets, run) for name in selected]
 
 
 if __name__ == "__main__":

@@ -1,10 +1,12 @@
-"""The bare loops that bound what any server can do here: receive and append, and sendfile to one socket.
+"""Minimal socket servers that give the upper bound for produce and fetch throughput on this machine.
 
-`python -m bench.bare append|keep|send|turns FILE` prints its port and serves connections one by one.
-Wire: append takes frames of <u32 length><bytes>, answers 8 bytes each; send takes <u64 position><u64 length>, answers
-<u64 length><bytes>. turns is send on an event loop that never waits, neither for the peer nor for a disk: what a server
-of many clients in Python must do at least. keep is append with what a log owes its records: a CRC-32C of each batch,
-and an fsync of each segment in a thread.
+`python -m bench.baseline_server MODE FILE` prints its port and serves one connection at a time. The modes:
+
+- append: receives frames of <u32 length><bytes>, appends them to FILE, and acknowledges each with 8 bytes.
+- checked-append: also computes the CRC-32C of each batch, and fsyncs each segment in a thread, as a log must.
+- send: receives <u64 position><u64 length> and responds with <u64 length><bytes>, using sendfile.
+- async-send: like send, on an event loop that blocks on neither the peer nor the disk. This is the least that a Python
+  server with many clients must do.
 """
 
 import asyncio
@@ -41,7 +43,7 @@ def _receive(sock: socket.socket, into: memoryview) -> bool:
 
 
 def _frames(sock: socket.socket) -> Iterator[memoryview]:
-    """Each is answered when the next one is asked for."""
+    """Yield each frame, and acknowledge it when the next one is requested."""
     buffer = memoryview(bytearray(8 << 20))
     while _receive(sock, buffer[:4]):
         size = _LENGTH.unpack_from(buffer)[0]
@@ -55,8 +57,8 @@ def append(sock: socket.socket, fd: int) -> None:
         os.write(fd, frame)
 
 
-def keep(sock: socket.socket, fd: int) -> None:
-    """In segments beside the file, so that none is written to while it is flushed."""
+def checked_append(sock: socket.socket, fd: int) -> None:
+    """Write segment files next to FILE, so that no file is written while it is being flushed."""
     path, frames = os.readlink(f"/proc/self/fd/{fd}"), _frames(sock)
     for first in frames:
         segment, _ = tempfile.mkstemp(prefix=path)
@@ -68,41 +70,41 @@ def keep(sock: socket.socket, fd: int) -> None:
 
 
 def send(sock: socket.socket, fd: int) -> None:
-    asked = memoryview(bytearray(16))
-    while _receive(sock, asked):
-        position, length = _RANGE.unpack(asked)
+    request = memoryview(bytearray(16))
+    while _receive(sock, request):
+        position, length = _RANGE.unpack(request)
         sock.sendall(_SIZE.pack(length))
         while length:
             n = os.sendfile(sock.fileno(), fd, position, length)
             position, length = position + n, length - n
 
 
-class Turns:
-    """One connection of `turns`."""
+class _AsyncSender:
+    """One connection in async-send mode."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, sock: socket.socket, fd: int, done: asyncio.Event) -> None:
         self._loop, self._sock, self._fd, self._done = loop, sock, fd, done
-        self._asked = bytearray(16)
+        self._request = bytearray(16)
         self._position = self._stop = 0
         loop.add_reader(sock, self._readable)
 
     def _readable(self) -> None:
-        if self._sock.recv_into(self._asked) != len(self._asked):
+        if self._sock.recv_into(self._request) != len(self._request):
             self._loop.remove_reader(self._sock)
             self._done.set()
             return
-        self._position, length = _RANGE.unpack(self._asked)
+        self._position, length = _RANGE.unpack(self._request)
         self._stop = self._position + length
         resident_until(self._fd, self._position, self._stop)
         self._sock.send(_SIZE.pack(length), socket.MSG_MORE)
-        if not self._sent():
+        if not self._send_available():
             self._loop.add_writer(self._sock, self._writable)
 
     def _writable(self) -> None:
-        if self._sent():
+        if self._send_available():
             self._loop.remove_writer(self._sock)
 
-    def _sent(self) -> bool:
+    def _send_available(self) -> bool:
         try:
             while self._position < self._stop:
                 self._position += os.sendfile(
@@ -113,17 +115,17 @@ class Turns:
         return True
 
 
-def turns(sock: socket.socket, fd: int) -> None:
+def async_send(sock: socket.socket, fd: int) -> None:
     async def run() -> None:
         sock.setblocking(False)
         done = asyncio.Event()
-        Turns(asyncio.get_running_loop(), sock, fd, done)
+        _AsyncSender(asyncio.get_running_loop(), sock, fd, done)
         await done.wait()
 
     asyncio.run(run())
 
 
-_SERVE = {"append": append, "keep": keep, "send": send, "turns": turns}
+_SERVE = {"append": append, "checked-append": checked_append, "send": send, "async-send": async_send}
 
 
 def serve(kind: str, path: str) -> None:
@@ -138,7 +140,7 @@ def serve(kind: str, path: str) -> None:
 
 
 class Bare:
-    """One bare loop in a process of its own."""
+    """A baseline server in a child process, and its client."""
 
     def __init__(self, kind: str, path: Path) -> None:
         self._process = subprocess.Popen([sys.executable, "-m", "bench.bare", kind, str(path)], stdout=subprocess.PIPE)
@@ -148,30 +150,30 @@ class Bare:
 
     def append(self, piece: bytes, total_bytes: int, in_flight: int = 5) -> int:
         count, sent, done = max(1, total_bytes // len(piece)), 0, 0
-        framed, answer = _LENGTH.pack(len(piece)) + piece, memoryview(bytearray(8))
+        framed, response = _LENGTH.pack(len(piece)) + piece, memoryview(bytearray(8))
         with socket.create_connection(("127.0.0.1", self.port)) as sock:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             while done < count:
                 while sent < count and sent - done < in_flight:
                     sock.sendall(framed)
                     sent += 1
-                _receive(sock, answer)
+                _receive(sock, response)
                 done += 1
         return count * len(piece)
 
     def read(self, file_bytes: int, piece_bytes: int, total_bytes: int) -> int:
-        """Whole batches, each of which is looked at as `rawclient.Fetcher` must."""
-        buffer, got, position = memoryview(bytearray(piece_bytes)), 0, 0
+        """Read complete batches and parse their headers, as `raw_client.Fetcher` must."""
+        buffer, received, position = memoryview(bytearray(piece_bytes)), 0, 0
         with socket.create_connection(("127.0.0.1", self.port)) as sock:
-            while got < total_bytes:
+            while received < total_bytes:
                 if position + piece_bytes > file_bytes:
                     position = 0
                 sock.sendall(_RANGE.pack(position, piece_bytes))
                 _receive(sock, buffer[:8])
                 _receive(sock, buffer[:piece_bytes])
                 next_offset(buffer, 0, piece_bytes, 0)
-                got, position = got + piece_bytes, position + piece_bytes
-        return got
+                received, position = received + piece_bytes, position + piece_bytes
+        return received
 
     def end(self) -> None:
         self._process.kill()

@@ -1,8 +1,8 @@
-"""The bare upload: boto3 puts files into a bucket in parts of 16 MiB, two in flight, and checks nothing.
+"""Upload baseline: boto3 uploads files in parts of 16 MiB, two at a time, without any checks.
 
-`python -m bench.bare_put ENDPOINT FILE...` prints "ready"; for each line on stdin, the name of a bucket, it uploads
-all files and prints "done". With `--checked` before the files it does what the bucket's format asks of anybody: two
-passes of CRC-32C (the batches' and the object's), and two small objects more for each file.
+`python -m bench.baseline_upload ENDPOINT FILE...` prints "ready". For each bucket name on stdin, it uploads all files
+and prints "done". With `--checked`, it also does the work that the bucket format requires: two CRC-32C passes (batches
+and object), and two more small objects per file.
 """
 
 import os
@@ -24,8 +24,8 @@ IN_FLIGHT = 2
 CHECKED = "--checked"
 
 
-class Uploads:
-    """Part by part, over the ends of files."""
+class _Uploader:
+    """Uploads the parts of all files through one thread pool, without pausing between files."""
 
     def __init__(self, endpoint: str, *, checked: bool) -> None:
         self._checked = checked
@@ -36,9 +36,13 @@ class Uploads:
         parts = [part for file in files for part in self._begin(bucket, file)]
         done = list(self._threads.map(lambda part: self._send(*part), parts))
         for key, upload_id in dict.fromkeys((key["Key"], key["UploadId"]) for key, _, _ in parts):
-            mine = [named for (key, _, _), named in zip(parts, done, strict=True) if key["UploadId"] == upload_id]
+            file_parts = [
+                part_result
+                for (key, _, _), part_result in zip(parts, done, strict=True)
+                if key["UploadId"] == upload_id
+            ]
             self.client.complete_multipart_upload(
-                Bucket=bucket, Key=key, UploadId=upload_id, MultipartUpload={"Parts": mine}
+                Bucket=bucket, Key=key, UploadId=upload_id, MultipartUpload={"Parts": file_parts}
             )
             for suffix in (".indexes", ".rsm-manifest") if self._checked else ():
                 self.client.put_object(Bucket=bucket, Key=key + suffix, Body=bytes(1000))
@@ -46,10 +50,10 @@ class Uploads:
     def _begin(self, bucket: str, file: str) -> list[tuple[dict[str, Any], str, int]]:
         key = Path(file).name
         upload_id = self.client.create_multipart_upload(Bucket=bucket, Key=key)["UploadId"]
-        where = {"Bucket": bucket, "Key": key, "UploadId": upload_id}
-        return [(where, file, position) for position in range(0, os.path.getsize(file), PART_BYTES)]
+        upload = {"Bucket": bucket, "Key": key, "UploadId": upload_id}
+        return [(upload, file, position) for position in range(0, os.path.getsize(file), PART_BYTES)]
 
-    def _send(self, where: dict[str, Any], file: str, position: int) -> Any:
+    def _send(self, upload: dict[str, Any], file: str, position: int) -> Any:
         fd = os.open(file, os.O_RDONLY)
         body = os.pread(fd, PART_BYTES, position)
         os.close(fd)
@@ -57,7 +61,7 @@ class Uploads:
             step = memoryview(body)[at : at + MIB]
             crc32c(step, crc32c(step))
         number = position // PART_BYTES + 1
-        return {"PartNumber": number, "ETag": self.client.upload_part(**where, PartNumber=number, Body=body)["ETag"]}
+        return {"PartNumber": number, "ETag": self.client.upload_part(**upload, PartNumber=number, Body=body)["ETag"]}
 
 
 def bare_options(endpoint: str) -> S3Options:
@@ -67,7 +71,7 @@ def bare_options(endpoint: str) -> S3Options:
 
 
 class BarePut:
-    """The same in a process of its own."""
+    """Runs the upload baseline in a child process."""
 
     def __init__(self, endpoint: str, files: Sequence[Path], *options: str) -> None:
         command = [sys.executable, "-m", "bench.bare_put", endpoint, *options, *map(str, files)]
@@ -78,8 +82,8 @@ class BarePut:
 
     def _expect(self, word: str) -> None:
         assert self._process.stdout is not None
-        if (said := self._process.stdout.readline().strip()) != word:
-            raise RuntimeError(f"the bare upload said {said!r} instead of {word!r}")
+        if (line := self._process.stdout.readline().strip()) != word:
+            raise RuntimeError(f"the upload baseline printed {line!r} instead of {word!r}")
 
     def run(self, bucket: str) -> int:
         assert self._process.stdin is not None
@@ -93,7 +97,7 @@ class BarePut:
 
 def main() -> None:
     endpoint, *files = (word for word in sys.argv[1:] if word != CHECKED)
-    uploads = Uploads(endpoint, checked=CHECKED in sys.argv)
+    uploads = _Uploader(endpoint, checked=CHECKED in sys.argv)
     print("ready", flush=True)
     for line in sys.stdin:
         uploads.run(line.strip(), files)

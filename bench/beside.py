@@ -1,8 +1,8 @@
-"""What a tierd beside a Kafka broker costs: while nothing is written to very many partitions, and while much is to one.
+"""Measures the overhead of watch mode, with many idle partitions and with one busy partition.
 
-    python -m bench.beside [idle] [busy] [scan] [--partitions 5000] [--seconds 60] [--rounds 5] [--mib 1024]
+    python -m bench.watch_mode [idle] [busy] [scan] [--partitions 5000] [--seconds 60] [--rounds 5] [--mib 1024]
 
-Both are measured with and without it, in turn. Its bucket is a directory on the same disk. `scan` needs no Kafka.
+Kafka is measured alternately with and without tierd. The bucket is a directory on the same disk. `scan` needs no Kafka.
 """
 
 import os
@@ -30,7 +30,7 @@ from tierd.storage.metadata import encode_partition_metadata
 from tierd.storage.names import META_PROPERTIES, PARTITION_METADATA, Suffix, segment_file
 from tierd.tiering.watching.scan import SETTLED_MS, Look, scan
 
-ALONE, BESIDE = "Kafka alone", "with tierd beside it"
+ALONE, WITH_TIERD = "Kafka alone", "with tierd in watch mode"
 SETTINGS = {"log.segment.bytes": str(64 * MIB), "log.segment.delete.delay.ms": "1000"}
 MANY = "many"
 TABLES = ("idle", "busy", "scan")
@@ -38,52 +38,56 @@ TABLES = ("idle", "busy", "scan")
 
 @click.command()
 @click.argument("tables", metavar="[TABLE]...", nargs=-1, type=click.Choice(TABLES))
-@click.option("--partitions", default=5_000, show_default=True, help="Of the broker that nobody writes to.")
-@click.option("--seconds", default=60, show_default=True, help="How long each look at the idle ones takes.")
-@click.option("--rounds", default=5, show_default=True, help="Counted ones of the busy broker; one more comes before.")
+@click.option("--partitions", default=5_000, show_default=True, help="Partitions of the idle broker.")
+@click.option("--seconds", default=60, show_default=True, help="Duration of each idle measurement.")
+@click.option("--rounds", default=5, show_default=True, help="Measured `busy` rounds, after one warm-up round.")
 @click.option("--mib", default=1024, show_default=True, help="MiB written in each round.")
-@click.option("--files", default=1_000_000, show_default=True, help="In the log directory that is scanned.")
+@click.option("--files", default=1_000_000, show_default=True, help="Files in the log directory of `scan`.")
 def main(tables: Sequence[str], partitions: int, seconds: int, rounds: int, mib: int, files: int) -> None:
-    """Measure and print these TABLEs, all by default; progress on stderr."""
+    """Measure and print the given tables, or all of them. Progress goes to stderr."""
     for table in tables or TABLES:
-        others = Others()
+        background = Others()
         with tempfile.TemporaryDirectory(prefix="tierd-beside-") as folder:
-            place = Path(folder)
+            directory = Path(folder)
             if table == "scan":
-                lines = _scan(place, partitions, files)
+                lines = _scan(directory, partitions, files)
             else:
-                with kafka_kit.running(place / "kafka", SETTINGS, servers.KAFKA_JVM) as kafka:
-                    home = place / "tierd"
+                with kafka_kit.running(directory / "kafka", SETTINGS, servers.KAFKA_JVM) as kafka:
+                    home = directory / "tierd"
                     lines = (
                         _idle(kafka, home, partitions, seconds)
                         if table == "idle"
                         else _busy(kafka, home, rounds, mib * MIB)
                     )
-        click.echo("\n".join([f"{servers.machine()}; others had {others.percent():.0f} % of the CPU.", "", *lines, ""]))
+        click.echo(
+            "\n".join(
+                [f"{servers.machine()}; other processes used {background.percent():.0f} % of the CPU.", "", *lines, ""]
+            )
+        )
 
 
 def _scan(log_dir: Path, partitions: int, files: int) -> list[str]:
-    """Names are all that a scan looks at: the files of a partition are links to one."""
+    """A scan reads only file names, so all files of a partition are hard links to one file."""
     suffixes = (Suffix.LOG, Suffix.INDEX, Suffix.TIME_INDEX, Suffix.SNAPSHOT)
     (log_dir / META_PROPERTIES).touch()
     for number in range(partitions):
         folder = log_dir / f"{MANY}-{number}"
         folder.mkdir()
-        (one := folder / PARTITION_METADATA).write_bytes(encode_partition_metadata(Uuid(b"m" * 16)))
+        (metadata := folder / PARTITION_METADATA).write_bytes(encode_partition_metadata(Uuid(b"m" * 16)))
         for base, suffix in product(range(files // partitions // len(suffixes)), suffixes):
-            os.link(one, f"{folder}/{segment_file(base, suffix)}")
-    look, lines = Look(), [f"| scan of {files:,} files | segments found | CPU s |", "| --- | --- | --- |"]
-    for name in ("the first", "each later one"):
-        begun_s = time.process_time()
-        look = scan(look, [log_dir], wanted=lambda _: True, now_ms=SystemClock().now_ms() + 2 * SETTLED_MS)
-        found = sum(len(replica.bases) for replica in look.replicas.by_id.values())
-        lines.append(f"| {name} | {found:,} | {time.process_time() - begun_s:.2f} |")
+            os.link(metadata, f"{folder}/{segment_file(base, suffix)}")
+    snapshot, lines = Look(), [f"| scan of {files:,} files | segments found | CPU s |", "| --- | --- | --- |"]
+    for name in ("first scan", "later scans"):
+        started_s = time.process_time()
+        snapshot = scan(snapshot, [log_dir], wanted=lambda _: True, now_ms=SystemClock().now_ms() + 2 * SETTLED_MS)
+        found = sum(len(replica.bases) for replica in snapshot.replicas.by_id.values())
+        lines.append(f"| {name} | {found:,} | {time.process_time() - started_s:.2f} |")
     return lines
 
 
 @contextmanager
-def _beside(kafka: kafka_kit.Kafka, home: Path) -> Iterator[tuple[Watcher, Mapping[str, int]]]:
-    """A new tierd with a new bucket, and its processes."""
+def _watching(kafka: kafka_kit.Kafka, home: Path) -> Iterator[tuple[Watcher, Mapping[str, int]]]:
+    """Start a watch-mode tierd with a new bucket. Yield it and the pids to measure."""
     with watching(kafka, home) as watcher:
         (tierer,) = watcher.tierer_pids()
         yield watcher, {"kafka": kafka.pid, "broker": watcher.pid, "tierer": tierer}
@@ -98,19 +102,19 @@ def _idle(kafka: kafka_kit.Kafka, home: Path, partitions: int, seconds: int) -> 
     for partition in range(partitions):
         producer.produce(MANY, b"one", partition=partition)
     if producer.flush(600):
-        raise RuntimeError("Kafka does not take one record for each partition")
+        raise RuntimeError("Kafka did not accept one record per partition")
 
-    def rest() -> int:
+    def idle() -> int:
         time.sleep(seconds)
         return 0
 
-    click.echo(f"{partitions} partitions, {seconds} s alone, then as long beside tierd", err=True)
-    rows = [(ALONE, timed(rest, {"kafka": kafka.pid}), {"kafka": private_mib(kafka.pid)})]
-    with _beside(kafka, home) as (watcher, pids):
-        until("it shows them all", lambda: len(watcher.status()["partitions"]) >= partitions, timeout_s=600)
-        rest()
-        sample = timed(rest, pids)
-        rows.append((BESIDE, sample, {name: private_mib(pid) for name, pid in pids.items()}))
+    click.echo(f"{partitions} partitions, {seconds} s without tierd, then as long with it", err=True)
+    rows = [(ALONE, timed(idle, {"kafka": kafka.pid}), {"kafka": private_mib(kafka.pid)})]
+    with _watching(kafka, home) as (watcher, pids):
+        until("status lists all partitions", lambda: len(watcher.status()["partitions"]) >= partitions, timeout_s=600)
+        idle()
+        sample = timed(idle, pids)
+        rows.append((WITH_TIERD, sample, {name: private_mib(pid) for name, pid in pids.items()}))
     lines = [f"| {partitions:,} idle partitions | CPU, % of a core | private MiB |", "| --- | --- | --- |"]
     for name, sample, memory in rows:
         cpu = ", ".join(f"{process} {100 * cpu_s / sample.wall_s:.1f}" for process, cpu_s in sample.cpu_s.items())
@@ -119,7 +123,7 @@ def _idle(kafka: kafka_kit.Kafka, home: Path, partitions: int, seconds: int) -> 
 
 
 def _busy(kafka: kafka_kit.Kafka, home: Path, rounds: int, total_bytes: int) -> list[str]:
-    """Kafka keeps little, so that the disk does not fill."""
+    """Kafka's retention is short, so that the disk does not fill up."""
     admin = AdminClient({"bootstrap.servers": kafka.address})
     admin.create_topics([NewTopic("busy", 1, 1, config={"retention.bytes": str(total_bytes)})])["busy"].result(60)
     rawclient.wait_served(kafka.address, "busy")
@@ -128,16 +132,16 @@ def _busy(kafka: kafka_kit.Kafka, home: Path, rounds: int, total_bytes: int) -> 
     def write() -> int:
         return rawclient.produce(kafka.address, "busy", batch, total_bytes)
 
-    def beside() -> Sample:
-        with _beside(kafka, home) as (watcher, pids):
-            watcher.verb("copy", "--wait", timeout_s=600)  # of what is there
+    def with_tierd() -> Sample:
+        with _watching(kafka, home) as (watcher, pids):
+            watcher.verb("copy", "--wait", timeout_s=600)  # upload the backlog first
             return timed(write, pids)
 
-    runs: dict[str, Callable[[], Sample]] = {ALONE: lambda: timed(write, {"kafka": kafka.pid}), BESIDE: beside}
-    taken = interleaved(runs, rounds, lambda text: click.echo(f"produce, {text}", err=True))
-    alone = spread(sample.mb_per_s for sample in taken[ALONE]).median
+    runs: dict[str, Callable[[], Sample]] = {ALONE: lambda: timed(write, {"kafka": kafka.pid}), WITH_TIERD: with_tierd}
+    results = interleaved(runs, rounds, lambda text: click.echo(f"produce, {text}", err=True))
+    alone = spread(sample.mb_per_s for sample in results[ALONE]).median
     lines = ["| produce, 64 KiB batches | MB/s | x alone | CPU s/GiB |", "| --- | --- | --- | --- |"]
-    for name, samples in taken.items():
+    for name, samples in results.items():
         speed, cpu = spread(s.mb_per_s for s in samples), spread(s.cpu_s_per_gib for s in samples)
         lines.append(f"| {name} | {speed} | {speed.median / alone:.2f} | {cpu} |")
     return lines

@@ -1,6 +1,6 @@
-"""The rows that need a bucket: upload, cold sequential read, cold first record. A fresh SeaweedFS for each.
+"""Remote storage benchmarks: upload, cold sequential read, and time to first record. Each uses a new SeaweedFS.
 
-Kafka has none of them: the plugin that its tiering needs is not to be had from Maven Central.
+Kafka is not measured, because the plugin that its tiered storage needs is not on Maven Central.
 """
 
 import os
@@ -35,7 +35,7 @@ FIRST_BYTES = 1 * MIB
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Waits:
-    """Milliseconds until an answer, by server."""
+    """Response times in milliseconds, by server."""
 
     name: str
     bare: str
@@ -43,13 +43,13 @@ class Waits:
 
 
 def upload(run: Run) -> Row:
-    """Closed segments of 64 MiB into a bucket: `tierd copy --wait` beside boto3 with parts of 16 MiB, two in flight.
+    """Upload 64 MiB segments with `tierd copy --wait`, compared with boto3 sending two 16 MiB parts at a time.
 
-    All run on from round to round, each with a bucket of its own; tierd is paused while it gets new segments.
+    Each uploader has its own bucket and keeps running between rounds. tierd is paused while new segments are produced.
     """
     with tierd(run.place / "source") as server:
         _fill(server, run.total_bytes)
-    files = _closed(server)
+    files = _closed_segments(server)
     with weed.running() as buckets, ExitStack() as stack:
         runs: dict[str, Callable[[], Sample]] = {}
         for name, options in (("bare PUT", ()), ("bare PUT, checked", (CHECKED,))):
@@ -68,12 +68,12 @@ def upload(run: Run) -> Row:
 
 
 def _upload_more(server: Server, total_bytes: int, requests: Callable[[], int]) -> Sample:
-    daemon, before = server.daemon, set(_closed(server))
+    daemon, before = server.daemon, set(_closed_segments(server))
     assert daemon is not None
     daemon.verb("pause")
     rawclient.produce(server.address, TOPIC, batch_of(BATCH_BYTES), total_bytes + MIB)
     os.sync()
-    moved_bytes = sum(file.stat().st_size for file in set(_closed(server)) - before)
+    moved_bytes = sum(file.stat().st_size for file in set(_closed_segments(server)) - before)
 
     def copy() -> int:
         ask(daemon.control, "resume")
@@ -84,9 +84,9 @@ def _upload_more(server: Server, total_bytes: int, requests: Callable[[], int]) 
 
 
 def cold_sequential(run: Run) -> Row:
-    """From the start through everything that only the bucket has, beside a bare relay of two processes.
+    """Read all remote-only data from the beginning, compared with the two-process baseline relay.
 
-    The cache holds a quarter of it, so that each round finds nothing of the round before.
+    The cache holds a quarter of the data, so no round benefits from the previous one.
     """
     batch = batch_of(BATCH_BYTES)
     with weed.running() as bucket_server, ExitStack() as stack:
@@ -99,7 +99,7 @@ def cold_sequential(run: Run) -> Row:
             tierd(run.place / "cold", f"s3://{bucket}/", f"remote.cache.bytes={cache_bytes}", server=bucket_server)
         )
         _fill(server, run.total_bytes)
-        _empty_disk(server)
+        _evict_all(server)
         fetcher = stack.enter_context(closing(rawclient.Fetcher(server.address, TOPIC, FETCH_BYTES)))
         buffer = memoryview(bytearray(FETCH_BYTES + 16 * MIB))
         relayed = plan.segments * plan.segment_bytes
@@ -120,73 +120,74 @@ def _relay_plan(server: weed.Weed, run: Run, batch: bytes) -> Plan:
 
 
 def cold_first(run: Run) -> Waits:
-    """One fetch at a random old offset, indexes not read before and read before, beside a GET of 1 MiB.
+    """Fetch once at a random remote offset, with and without cached indexes, compared with a 1 MiB GET.
 
-    Segments of 16 MiB; each offset lies where nothing was read before. Its two parts are shown, too: a GET as large as
-    tierd's first one, and the same fetch again, which is the way through both processes without the bucket.
+    Segments are 16 MiB, and each offset is in a range that was not read before. The two components of the latency are
+    also measured: a GET of the size of tierd's first one, and a repeated fetch, which passes through both processes but
+    not the bucket.
     """
-    batch, dice = batch_of(BATCH_BYTES), random.Random(7)
+    batch, rng = batch_of(BATCH_BYTES), random.Random(7)
     first_bytes = ReaderOptions().first_bytes
     large, small = "bare GET of 1 MiB", f"bare GET of {first_bytes // 1024} KiB"
-    fresh, known, again = "tierd, indexes not cached", "tierd, indexes cached", "tierd, records cached"
-    ms: dict[str, list[float]] = {name: [] for name in (large, small, fresh, known, again)}
+    uncached, indexed, cached = "tierd, indexes not cached", "tierd, indexes cached", "tierd, records cached"
+    ms: dict[str, list[float]] = {name: [] for name in (large, small, uncached, indexed, cached)}
     with weed.running() as buckets, closing(make_client(bare_options(buckets.endpoint))) as client:
-        bucket, place = buckets.bucket("tierd"), run.place / "first"
-        started = partial(tierd, place, f"s3://{bucket}/", "segment.bytes=16MiB", server=buckets)
+        bucket, directory = buckets.bucket("tierd"), run.place / "first"
+        started = partial(tierd, directory, f"s3://{bucket}/", "segment.bytes=16MiB", server=buckets)
         with started() as server:
             _fill(server, run.total_bytes)
-            _empty_disk(server)
-        logs = [one["Key"] for one in client.list_objects_v2(Bucket=bucket)["Contents"] if one["Size"] > 15 * MIB]
+            _evict_all(server)
+        logs = [entry["Key"] for entry in client.list_objects_v2(Bucket=bucket)["Contents"] if entry["Size"] > 15 * MIB]
 
         def get_ms(size_bytes: int) -> float:
-            key, at, begun = dice.choice(logs), dice.randrange(15) * MIB, time.perf_counter()
-            client.get_object(Bucket=bucket, Key=key, Range=f"bytes={at}-{at + size_bytes - 1}")["Body"].read()
-            return (time.perf_counter() - begun) * 1000
+            key, start, started_s = rng.choice(logs), rng.randrange(15) * MIB, time.perf_counter()
+            client.get_object(Bucket=bucket, Key=key, Range=f"bytes={start}-{start + size_bytes - 1}")["Body"].read()
+            return (time.perf_counter() - started_s) * 1000
 
         for number in range(run.rounds):
-            shutil.rmtree(place / "data.tierd" / "cache")
+            shutil.rmtree(directory / "data.tierd" / "cache")
             with started() as server, closing(rawclient.Fetcher(server.address, TOPIC, FIRST_BYTES)) as fetcher:
-                for offset, is_first in _unread(run.total_bytes, batch, dice):
-                    ms[fresh if is_first else known].append(_fetch_ms(fetcher, offset))
+                for offset, is_first in _unread_offsets(run.total_bytes, batch, rng):
+                    ms[uncached if is_first else indexed].append(_fetch_ms(fetcher, offset))
                     ms[small].append(get_ms(first_bytes))
-                    ms[again].append(_fetch_ms(fetcher, offset))
+                    ms[cached].append(_fetch_ms(fetcher, offset))
                     ms[large].append(get_ms(FIRST_BYTES))
             run.said(f"cold first record, round {number + 1} of {run.rounds}")
     return Waits(name="cold first record", bare=large, ms=ms)
 
 
-def _unread(total_bytes: int, batch: bytes, dice: random.Random) -> Iterator[tuple[int, bool]]:
-    """Seven offsets far apart in each segment, in any order; each with whether it is the first of its segment."""
+def _unread_offsets(total_bytes: int, batch: bytes, rng: random.Random) -> Iterator[tuple[int, bool]]:
+    """Yield seven widely spaced offsets per segment in random order, and whether each is the first of its segment."""
     segment, count = 16 * MIB // len(batch), parse_header(batch).count
-    places = [(number, part) for number in range(total_bytes // len(batch) // segment) for part in range(7)]
-    dice.shuffle(places)
+    positions = [(number, part) for number in range(total_bytes // len(batch) // segment) for part in range(7)]
+    rng.shuffle(positions)
     seen: set[int] = set()
-    for number, part in places:
-        yield (number * segment + part * (segment // 7) + dice.randrange(4)) * count, number not in seen
+    for number, part in positions:
+        yield (number * segment + part * (segment // 7) + rng.randrange(4)) * count, number not in seen
         seen.add(number)
 
 
 def _fetch_ms(fetcher: rawclient.Fetcher, offset: int) -> float:
-    begun = time.perf_counter()
+    started_s = time.perf_counter()
     length, _ = fetcher.fetch(offset)
     if not length:
-        raise RuntimeError(f"an empty answer at offset {offset}")
-    return (time.perf_counter() - begun) * 1000
+        raise RuntimeError(f"empty response at offset {offset}")
+    return (time.perf_counter() - started_s) * 1000
 
 
 def _fill(server: Server, total_bytes: int) -> None:
-    """A little more than *total_bytes*, so that those are in closed segments."""
+    """Produce slightly more than *total_bytes*, so that this many bytes are in closed segments."""
     server.create(TOPIC)
     rawclient.produce(server.address, TOPIC, batch_of(BATCH_BYTES), total_bytes + MIB)
 
 
-def _empty_disk(server: Server) -> None:
-    """Leave to the bucket what it can have."""
+def _evict_all(server: Server) -> None:
+    """Upload and evict all segments."""
     assert server.daemon is not None
     server.daemon.verb("copy", "--wait", "--roll")
     server.daemon.verb("evict")
 
 
-def _closed(server: Server) -> list[Path]:
-    """Log files of the topic but for the active one."""
+def _closed_segments(server: Server) -> list[Path]:
+    """Return the `.log` files of the closed segments."""
     return sorted((server.data / f"{TOPIC}-0").glob("*.log"))[:-1]

@@ -1,6 +1,6 @@
-"""Compaction beside a real Kafka's: the same batches written to a topic that is not compacted yet, then it becomes so.
+"""Compaction benchmark: tierd and Kafka get the same batches in a topic that is then switched to compaction.
 
-From then until the cleaner has reached the active segment; `moved_bytes` are those of the closed segments.
+The time runs from the switch until the cleaner reaches the active segment. `moved_bytes` counts the closed segments.
 """
 
 import random
@@ -29,25 +29,27 @@ BATCH_BYTES = 64 * 1024
 SEGMENT_BYTES = 16 * MIB
 WRITTEN_PER_KEY = 4
 _KEY_BYTES = 12
-_LOOK_S, _WAIT_S = 0.02, 600.0
+_POLL_S, _TIMEOUT_S = 0.02, 600.0
 
 
 def compaction(run: Run, record_bytes: int) -> Row:
-    """A quarter of what the other rows move: each key about four times, in random order, keys and values together of
-    *record_bytes*, not compressed."""
-    place, total_bytes = run.place / f"compaction-{record_bytes}", run.total_bytes // 4
+    """Compact a quarter of the usual data size. Each key occurs about four times, in random order.
+
+    Key and value together have *record_bytes* bytes and are not compressed.
+    """
+    directory, total_bytes = run.place / f"compaction-{record_bytes}", run.total_bytes // 4
     batches = list(_batches(total_bytes, record_bytes))
-    place.mkdir()
+    directory.mkdir()
     with ExitStack() as stack:
         sets = (f"segment.bytes={SEGMENT_BYTES}", "log.cleaner.backoff.ms=100")
-        them = [stack.enter_context(servers.tierd(place / "tierd", None, *sets))]
+        targets = [stack.enter_context(servers.tierd(directory / "tierd", None, *sets))]
         if run.with_kafka:
-            kafka = stack.enter_context(servers.kafka(place / "kafka", _KAFKA_SETTINGS))
-            them += [] if kafka is None else [kafka]
-        runs = {server.name: _run(server, batches) for server in them}
+            kafka = stack.enter_context(servers.kafka(directory / "kafka", _KAFKA_SETTINGS))
+            targets += [] if kafka is None else [kafka]
+        runs = {server.name: _round(server, batches) for server in targets}
         name = f"compaction, {record_bytes} B records"
         samples = interleaved(runs, run.rounds, lambda text: run.said(f"{name}, {text}"))
-        memory = {server.name: _with_worker(server).private_mib() for server in them}
+        memory = {server.name: _with_worker(server).private_mib() for server in targets}
     return Row(name=name, bare=None, samples=samples, private_mib=memory)
 
 
@@ -59,15 +61,15 @@ _KAFKA_SETTINGS = {
 
 
 def _batches(total_bytes: int, record_bytes: int) -> Iterator[bytes]:
-    dice, value = random.Random(11), b"v" * (record_bytes - _KEY_BYTES)
+    rng, value = random.Random(11), b"v" * (record_bytes - _KEY_BYTES)
     per_batch = BATCH_BYTES // (record_bytes + 10)
     keys = max(1, total_bytes // record_bytes // WRITTEN_PER_KEY)
     for number in range(max(1, total_bytes // BATCH_BYTES)):
         at_ms = T0_MS + number
-        yield encode_batch([Record(n, at_ms, b"key-%08d" % dice.randrange(keys), value, ()) for n in range(per_batch)])
+        yield encode_batch([Record(n, at_ms, b"key-%08d" % rng.randrange(keys), value, ()) for n in range(per_batch)])
 
 
-def _run(server: Server, batches: list[bytes]) -> Callable[[], Sample]:
+def _round(server: Server, batches: list[bytes]) -> Callable[[], Sample]:
     def cleaned() -> Sample:
         server.create("cleaned", min_cleanable_dirty_ratio="0")
         rawclient.produce_all(server.address, "cleaned", batches)
@@ -88,16 +90,16 @@ def _clean(server: Server, stop: int, moved_bytes: int) -> int:
     resource = ConfigResource(ResourceType.TOPIC, "cleaned", incremental_configs=[entry])
     admin = AdminClient({"bootstrap.servers": server.address, "log_level": 4})
     admin.incremental_alter_configs([resource])[resource].result(60)
-    pause, deadline = threading.Event(), time.monotonic() + _WAIT_S
+    pause, deadline = threading.Event(), time.monotonic() + _TIMEOUT_S
     while (_cleaned_to(server) or 0) < stop:
         if time.monotonic() > deadline:
-            raise RuntimeError(f"{server.name} has cleaned only up to {_cleaned_to(server)}, not to {stop}")
-        pause.wait(_LOOK_S)
+            raise RuntimeError(f"{server.name} cleaned only up to offset {_cleaned_to(server)}, not to {stop}")
+        pause.wait(_POLL_S)
     return moved_bytes
 
 
 def _cleaned_to(server: Server) -> int | None:
-    """Kafka writes its checkpoint at the end of each cleaning, tierd with the other checkpoints: it is asked."""
+    """Read Kafka's cleaner checkpoint. tierd writes its own only periodically, so query its status instead."""
     if server.daemon is None:
         path = server.data / CLEANER_CHECKPOINT
         try:
@@ -111,7 +113,7 @@ def _cleaned_to(server: Server) -> int | None:
 
 
 def _with_worker(server: Server) -> Server:
-    """With the worker's process, once there is one."""
+    """Add the worker process to the measured pids, if it has started."""
     if server.daemon is None:
         return server
     workers = zip(("worker",), server.daemon.worker_pids(), strict=False)

@@ -1,4 +1,4 @@
-"""What a cold read finds: equal segments in a bucket, and what the processes of a relay must know of them."""
+"""Test data for the cold read benchmarks: equal-sized segments in a bucket, and their description."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -19,10 +19,10 @@ PART = PartitionId(Uuid(bytes(16)), 0)
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What the child processes must know."""
+    """The parameters that the relay's child processes need."""
 
     kind: str
-    """"bare" or "tierd"."""
+    """Either "bare" or "tierd"."""
     endpoint: str
     bucket: str
     place: str
@@ -47,23 +47,23 @@ class Plan:
         return f"cold/{number:05d}"
 
     def per_segment(self) -> int:
-        """Offsets in a segment."""
+        """Return the number of offsets in a segment."""
         return self.segment_bytes // self.batch_bytes * self.batch_count
 
 
 class Rows:
-    """A SegmentSource of equal segments."""
+    """A SegmentSource of equal-sized segments."""
 
     def __init__(self, plan: Plan, store: S3Store) -> None:
-        self._each = plan.per_segment()
+        self._offsets_per_segment = plan.per_segment()
         self._rows = [_row(plan, store, number) for number in range(plan.segments)]
 
     def covering(self, part: PartitionId, offset: int) -> RemoteSegment | None:
-        number = offset // self._each
+        number = offset // self._offsets_per_segment
         return self._rows[number] if 0 <= number < len(self._rows) else None
 
     def next_after(self, part: PartitionId, offset: int) -> RemoteSegment | None:
-        return self.covering(part, -(-offset // self._each) * self._each)
+        return self.covering(part, -(-offset // self._offsets_per_segment) * self._offsets_per_segment)
 
     def in_range(self, part: PartitionId, start: int, stop: int) -> Sequence[RemoteSegment]:
         return [row for row in self._rows if row.base < stop and start < row.next_base]
@@ -83,14 +83,14 @@ def _row(plan: Plan, store: S3Store, number: int) -> RemoteSegment:
 
 
 def index_files(plan: Plan) -> IndexFiles:
-    """The same for each segment: an entry per batch but the first, as 4 KiB of interval give with larger batches."""
+    """Return indexes with an entry for each batch except the first, as a 4 KiB interval produces for large batches."""
     count = plan.segment_bytes // plan.batch_bytes
     entries = [IndexEntry((n + 1) * plan.batch_count - 1, n * plan.batch_bytes) for n in range(1, count)]
     return IndexFiles(offset=encode_index(entries, 0), timestamp=b"", producer_snapshot=b"", leader_epoch=b"")
 
 
 def fill(plan: Plan, batch: bytes) -> None:
-    """Put the segments into the bucket."""
+    """Upload the segments."""
     store = plan.store()
     indexes, _ = join_indexes(index_files(plan))
     for number in range(plan.segments):

@@ -1,9 +1,8 @@
-"""Cold sequential reads out of a bucket: tierd's remote reader beside a bare relay, both in the same two processes.
+"""Cold sequential reads from a bucket: tierd's remote reader compared with a baseline, in the same two-process relay.
 
-A relay (bench/relay.py) is a "broker" process that answers a TCP reader by sendfile, and a "source" process that
-brings ranges of the bucket into files and hands their descriptors over (SCM_RIGHTS). The bare source GETs fixed ranges
-with boto3, a fixed number in flight, and checks nothing; the other one is `RemoteReader`. What the network, the disk
-and the bucket can do is the same for both, so the ratio is the reader's own.
+A relay has a "broker" process that serves a TCP client with sendfile, and a "source" process that downloads ranges into
+files and passes their descriptors (SCM_RIGHTS). The baseline source runs a fixed number of boto3 GETs of fixed ranges,
+without checks. The other source is `RemoteReader`. Everything else is equal, so the ratio measures the reader alone.
 
     python -m bench.cold_read [--mib 512] [--rounds 5] [--fetch-mib 8] [--batch-kib 64] [--in-flight 8] [--range-mib 4]
 """
@@ -32,7 +31,7 @@ BARE_IN_FLIGHT = 8
 
 
 def batch_of(size_bytes: int) -> bytes:
-    """A plain batch of 1 KiB records, *size_bytes* long at most."""
+    """Return an uncompressed batch of 1 KiB records that is at most *size_bytes* long."""
     count = max(1, (size_bytes - 100) // 1050)
     value = min(1024, size_bytes - 100)
     return encode_batch([Record(n, n, b"key-%08d" % n, os.urandom(value)) for n in range(count)])
@@ -40,7 +39,7 @@ def batch_of(size_bytes: int) -> bytes:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Work:
-    """One row of the table."""
+    """The parameters of one measurement."""
 
     total_bytes: int
     rounds: int
@@ -51,7 +50,7 @@ class Work:
     cache_bytes: int = ReaderOptions().cache_bytes
 
     def plan(self, server: weed.Weed, batch: bytes) -> Plan:
-        """For the bare relay."""
+        """Return the relay configuration for the baseline."""
         return Plan(
             kind="bare",
             endpoint=server.endpoint,
@@ -66,19 +65,19 @@ class Work:
         )
 
 
-def cold_reads(work: Work, place: Path) -> tuple[dict[str, list[Sample]], dict[str, float]]:
-    """Fill a fresh SeaweedFS, then read it cold by turns through each relay: samples, and private MiB by process."""
+def cold_reads(work: Work, directory: Path) -> tuple[dict[str, list[Sample]], dict[str, float]]:
+    """Fill a new SeaweedFS and read it through each relay in turn. Return the samples and each process's memory."""
     batch = batch_of(work.batch_bytes)
     buffer = memoryview(bytearray(work.fetch_bytes + 16 * MIB))
     with weed.running() as server, ExitStack() as stack:
         bare = work.plan(server, batch)
         fill(bare, batch)
         plans = {
-            "bare": replace(bare, place=str(place / "bare")),
+            "bare": replace(bare, place=str(directory / "bare")),
             "tierd": replace(
                 bare,
                 kind="tierd",
-                place=str(place / "tierd"),
+                place=str(directory / "tierd"),
                 range_bytes=work.range_bytes,
                 in_flight=work.in_flight,
                 cache_bytes=work.cache_bytes,
@@ -97,7 +96,7 @@ def _run_of(running: Relay, total_bytes: int, fetch_bytes: int, buffer: memoryvi
 
 
 @click.command()
-@click.option("--mib", default=512, help="Bytes read in each run.")
+@click.option("--mib", default=512, help="MiB read in each run.")
 @click.option("--rounds", default=5)
 @click.option("--fetch-mib", default=8)
 @click.option("--batch-kib", default=64)
@@ -113,7 +112,7 @@ def main(
     range_mib: int,
     cache_mib: int,
 ) -> None:
-    """Measure and print: MB/s and CPU s/GiB as median (low-high), and the ratio of the medians."""
+    """Print MB/s and CPU s/GiB as median (low-high), and the ratio of the medians."""
     work = Work(
         total_bytes=mib * MIB,
         rounds=rounds,
@@ -123,17 +122,17 @@ def main(
         range_bytes=range_mib * MIB,
         cache_bytes=cache_mib * MIB,
     )
-    place = Path(tempfile.mkdtemp(prefix="tierd-cold-"))
+    directory = Path(tempfile.mkdtemp(prefix="tierd-cold-"))
     try:
-        samples, memory = cold_reads(work, place)
+        samples, memory = cold_reads(work, directory)
     finally:
-        shutil.rmtree(place, ignore_errors=True)
-    for name, taken in samples.items():
-        processes = {p: spread(s.cpu_s[p] / (s.moved_bytes / GIB) for s in taken).median for p in taken[0].cpu_s}
+        shutil.rmtree(directory, ignore_errors=True)
+    for name, runs in samples.items():
+        processes = {p: spread(s.cpu_s[p] / (s.moved_bytes / GIB) for s in runs).median for p in runs[0].cpu_s}
         parts = ", ".join(f"{process} {cpu:.2f}" for process, cpu in processes.items())
-        speed, cpu = spread(s.mb_per_s for s in taken), spread(s.cpu_s_per_gib for s in taken)
+        speed, cpu = spread(s.mb_per_s for s in runs), spread(s.cpu_s_per_gib for s in runs)
         click.echo(f"{name:6} {speed} MB/s, {cpu} CPU s/GiB ({parts})")
-    medians = {name: spread(s.mb_per_s for s in taken).median for name, taken in samples.items()}
+    medians = {name: spread(s.mb_per_s for s in runs).median for name, runs in samples.items()}
     click.echo(f"ratio  {medians['tierd'] / medians['bare']:.2f}")
     click.echo("private MiB: " + ", ".join(f"{name} {mib:.0f}" for name, mib in memory.items()))
 

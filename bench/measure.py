@@ -1,4 +1,4 @@
-"""What one timed piece of work cost: wall and CPU seconds per process, private memory; medians and spread."""
+"""Measurement helpers: wall time, CPU time and private memory per process, and the median and range of several runs."""
 
 import os
 import statistics
@@ -10,28 +10,28 @@ from pathlib import Path
 MIB = 1 << 20
 GIB = 1 << 30
 _CPU_CLOCK = 2
-"""With a pid it makes the clock id of that process's CPU time (clock_getcpuclockid(3))."""
+"""Combined with a pid, this gives the id of that process's CPU clock (clock_getcpuclockid(3))."""
 
 
 def cpu_seconds(pid: int) -> float:
-    """User and system time of one process so far, all of its threads, ended ones too."""
+    """Return the user and system time of a process, including its terminated threads."""
     return time.clock_gettime((~pid << 3) | _CPU_CLOCK)
 
 
 class Others:
-    """How much of the machine somebody else had since this was made. Ask once all children have ended."""
+    """The CPU share of unrelated processes since construction. Call `percent` after all children have exited."""
 
     def __init__(self) -> None:
-        self._begun = time.perf_counter()
+        self._started_s = time.perf_counter()
         self._busy, self._own = _busy_s(), _own_s()
 
     def percent(self) -> float:
-        took = (time.perf_counter() - self._begun) * len(os.sched_getaffinity(0))
+        took = (time.perf_counter() - self._started_s) * len(os.sched_getaffinity(0))
         return max(0.0, 100 * (_busy_s() - self._busy - (_own_s() - self._own)) / took)
 
 
 def _busy_s() -> float:
-    """CPU seconds of everybody since the boot, time that a hypervisor took included."""
+    """Return the CPU seconds of all processes since boot, including steal time."""
     user, nice, system, _, _, irq, softirq, steal, *_ = map(
         int, Path("/proc/stat").read_text().split("\n")[0].split()[1:]
     )
@@ -44,7 +44,7 @@ def _own_s() -> float:
 
 
 def private_mib(pid: int) -> float:
-    """Private memory: what would be free if the process ended."""
+    """Return the memory that would be freed if the process exited."""
     kib = 0
     for line in Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines():
         if line.startswith(("Private_Clean:", "Private_Dirty:")):
@@ -54,7 +54,7 @@ def private_mib(pid: int) -> float:
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """One run: bytes moved, seconds it took, CPU seconds of each process and requests to the bucket meanwhile."""
+    """One run: bytes transferred, wall time, CPU time per process, and requests to the bucket."""
 
     moved_bytes: int
     wall_s: float
@@ -71,17 +71,17 @@ class Sample:
 
 
 def timed(work: Callable[[], int], pids: Mapping[str, int], requests: Callable[[], int] | None = None) -> Sample:
-    """Run *work* (it gives the bytes it moved) and charge what each named process used meanwhile.
+    """Run *work*, which returns the bytes that it transferred, and measure the CPU time of each process in *pids*.
 
-    *requests* counts what the bucket has answered so far.
+    *requests* returns the number of requests that the bucket has served so far.
     """
-    asked = requests() if requests is not None else 0
+    requests_before = requests() if requests is not None else 0
     before = {name: cpu_seconds(pid) for name, pid in pids.items()}
     start = time.perf_counter()
     moved = work()
     wall_s = time.perf_counter() - start
     cpu_s = {name: cpu_seconds(pid) - before[name] for name, pid in pids.items()}
-    return Sample(moved, wall_s, cpu_s, requests() - asked if requests is not None else None)
+    return Sample(moved, wall_s, cpu_s, requests() - requests_before if requests is not None else None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,18 +102,20 @@ def spread(values: Iterable[float]) -> Spread:
 def interleaved(
     runs: Mapping[str, Callable[[], Sample]],
     rounds: int,
-    said: Callable[[str], None] = lambda _: None,
-    told: Callable[[Sample], str] = lambda s: f"{s.mb_per_s:.0f} MB/s, {s.cpu_s_per_gib:.2f} CPU s/GiB",
+    report: Callable[[str], None] = lambda _: None,
+    describe: Callable[[Sample], str] = lambda s: f"{s.mb_per_s:.0f} MB/s, {s.cpu_s_per_gib:.2f} CPU s/GiB",
 ) -> dict[str, list[Sample]]:
-    """A B C A B C ...: drift of the machine hits all alike; one round before is not counted. *said* is told of each,
-    in the words of *told*."""
-    taken: dict[str, list[Sample]] = {name: [] for name in runs}
+    """Run A B C A B C ..., so that drift affects all alike. The first round is a warm-up and is not counted.
+
+    Each sample is formatted with *describe* and passed to *report*.
+    """
+    samples: dict[str, list[Sample]] = {name: [] for name in runs}
     for number in range(rounds + 1):
         for name, run in runs.items():
-            os.sync()  # nobody pays for writing what the one before has left
+            os.sync()  # so that no run pays for the dirty pages of the previous one
             sample = run()
-            counted = f"round {number} of {rounds}" if number else "to warm up"
-            said(f"{counted}: {name} {told(sample)}")
+            label = f"round {number} of {rounds}" if number else "warm-up"
+            report(f"{label}: {name} {describe(sample)}")
             if number:
-                taken[name].append(sample)
-    return taken
+                samples[name].append(sample)
+    return samples

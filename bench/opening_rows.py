@@ -1,7 +1,7 @@
-"""How long opening takes: recovery after an unclean stop, and a start with very many closed segments.
+"""Startup benchmarks: log recovery after an unclean shutdown, and startup with many closed segments.
 
-tierd and a real Kafka open copies of the same partition directory. Each start finds it as an unclean stop left it, with
-the recovery point that the row wants; it ends by SIGKILL.
+tierd and Kafka open copies of the same partition directory. Before each start, the directory is made to look like an
+unclean shutdown with the recovery point under test. Each run ends with SIGKILL.
 """
 
 import os
@@ -29,12 +29,12 @@ from tierd.storage.names import Suffix, parse_segment_file
 
 TP = TopicPartition("opened", 0)
 BATCH_BYTES = 16 * 1024
-_TIERD_SAYS = re.compile(r"logs opened .* took_ms=(\d+)")
-_KAFKA_SAYS = re.compile(r"Loaded \d+ logs in (\d+)ms")
+_TIERD_LOAD_TIME = re.compile(r"logs opened .* took_ms=(\d+)")
+_KAFKA_LOAD_TIME = re.compile(r"Loaded \d+ logs in (\d+)ms")
 
 
-class Opening(Protocol):
-    """A server that is started and killed again and again on the same directory."""
+class _RestartableServer(Protocol):
+    """A server that is repeatedly started and killed on the same directory."""
 
     @property
     def data(self) -> Path: ...
@@ -46,14 +46,14 @@ class Opening(Protocol):
     def pid(self) -> int: ...
 
     def start(self) -> object:
-        """Return when it answers clients."""
+        """Return when the server is ready for clients."""
 
     def kill(self) -> None: ...
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Starts:
-    """Starts until the ready line; `moved_bytes` of a sample is what the process has read with system calls."""
+    """Times until the server is ready. `moved_bytes` of a sample counts the bytes read with system calls."""
 
     name: str
     samples: Mapping[str, Sequence[Sample]]
@@ -61,52 +61,54 @@ class Starts:
 
 
 def recovery(run: Run) -> Row:
-    """Everything is read again, recovery point 0. Seconds as both say them of opening their logs, CPU of the start."""
-    place = run.place / "recovery"
-    with servers.tierd(place) as filled:
+    """Recover the whole log. The wall time is what each server logs for loading; the CPU time covers all startup."""
+    directory = run.place / "recovery"
+    with servers.tierd(directory) as filled:
         filled.create(TP.topic)
         rawclient.produce(filled.address, TP.topic, batch_of(BATCH_BYTES), run.total_bytes)
     memory: dict[str, dict[str, float]] = {}
 
-    def runs_of(name: str, process: str, server: Opening, says: re.Pattern[str]) -> Callable[[], Sample]:
+    def runs_of(name: str, process: str, server: _RestartableServer, pattern: re.Pattern[str]) -> Callable[[], Sample]:
         size_bytes = sum(path.stat().st_size for path in _logs(server.data))
 
         def opened() -> Sample:
-            _unclean(server.data, 0)
+            _simulate_crash(server.data, 0)
             if run.cold:
                 _drop_from_cache(server.data)
-            said_before = server.log.stat().st_size if server.log.exists() else 0
+            log_position = server.log.stat().st_size if server.log.exists() else 0
             server.start()
             cpu_s = {process: cpu_seconds(server.pid)}
             memory[name] = {process: private_mib(server.pid)}
             server.kill()
-            took_ms = int(says.findall(server.log.read_text()[said_before:])[-1])
+            took_ms = int(pattern.findall(server.log.read_text()[log_position:])[-1])
             return Sample(size_bytes, max(took_ms, 1) / 1000, cpu_s)
 
         return opened
 
     with ExitStack() as stack:
         runs = {}
-        kafka = _kafka(stack, run, run.place / "recovery-kafka", place / "data")
+        kafka = _kafka(stack, run, run.place / "recovery-kafka", directory / "data")
         if kafka is not None:
-            runs[servers.KAFKA] = runs_of(servers.KAFKA, "kafka", kafka, _KAFKA_SAYS)
-        runs = {"tierd": runs_of("tierd", "broker", _tierd(stack, place / "data"), _TIERD_SAYS), **runs}
+            runs[servers.KAFKA] = runs_of(servers.KAFKA, "kafka", kafka, _KAFKA_LOAD_TIME)
+        runs = {"tierd": runs_of("tierd", "broker", _tierd(stack, directory / "data"), _TIERD_LOAD_TIME), **runs}
         samples = interleaved(runs, run.rounds, lambda text: run.said(f"recovery, {text}"))
     cache = "cold" if run.cold else "warm"
     return Row(name=f"recovery, 16 KiB batches, {cache}", bare=None, samples=samples, private_mib=memory)
 
 
 def many_segments(run: Run) -> Starts:
-    """The recovery point is where the active segment begins: closed segments need not be read. Beside it, what a start
-    costs with a single closed segment."""
+    """Start with the recovery point at the active segment, so that closed segments need not be read.
+
+    A start with a single closed segment is measured for comparison.
+    """
     memory: dict[str, dict[str, float]] = {}
 
-    def runs_of(name: str, process: str, server: Opening) -> Callable[[], Sample]:
+    def runs_of(name: str, process: str, server: _RestartableServer) -> Callable[[], Sample]:
         def started() -> Sample:
-            _unclean(server.data, max(_bases(server.data)))
-            begun = time.perf_counter()
+            _simulate_crash(server.data, max(_bases(server.data)))
+            started_s = time.perf_counter()
             server.start()
-            wall_s = time.perf_counter() - begun
+            wall_s = time.perf_counter() - started_s
             sample = Sample(_read_bytes(server.pid), wall_s, {process: cpu_seconds(server.pid)})
             memory[name] = {process: private_mib(server.pid)}
             server.kill()
@@ -117,19 +119,19 @@ def many_segments(run: Run) -> Starts:
     with ExitStack() as stack:
         runs: dict[str, Callable[[], Sample]] = {}
         for count in (run.segments, 1):
-            place = run.place / f"segments-{count}"
+            directory = run.place / f"segments-{count}"
             run.said(f"writing {count:,} segments")
-            write_segments(place / "data", count)
-            kafka = _kafka(stack, run, place / "kafka", place / "data")
-            named = "" if count == run.segments else ", 1 closed segment"
-            runs[f"tierd{named}"] = runs_of(f"tierd{named}", "broker", _tierd(stack, place / "data"))
+            write_segments(directory / "data", count)
+            kafka = _kafka(stack, run, directory / "kafka", directory / "data")
+            suffix = "" if count == run.segments else ", 1 closed segment"
+            runs[f"tierd{suffix}"] = runs_of(f"tierd{suffix}", "broker", _tierd(stack, directory / "data"))
             if kafka is not None:
-                runs[servers.KAFKA + named] = runs_of(servers.KAFKA + named, "kafka", kafka)
-        samples = interleaved(runs, run.rounds, lambda text: run.said(f"start, {text}"), _told)
+                runs[servers.KAFKA + suffix] = runs_of(servers.KAFKA + suffix, "kafka", kafka)
+        samples = interleaved(runs, run.rounds, lambda text: run.said(f"start, {text}"), _describe)
     return Starts(name=f"start, {run.segments:,} closed segments", samples=samples, private_mib=memory)
 
 
-def _told(sample: Sample) -> str:
+def _describe(sample: Sample) -> str:
     return f"{sample.wall_s:.2f} s, {sample.moved_bytes / MIB:.1f} MiB read"
 
 
@@ -157,8 +159,8 @@ def _bases(data: Path) -> Iterator[int]:
     return (file.offset for file in files if file is not None)
 
 
-def _unclean(data: Path, recovery_point: int) -> None:
-    """As a directory is found after an unclean stop."""
+def _simulate_crash(data: Path, recovery_point: int) -> None:
+    """Make the directory look like it does after an unclean shutdown."""
     (data / names.CLEAN_SHUTDOWN).unlink(missing_ok=True)
     path = data / names.RECOVERY_POINT_CHECKPOINT
     points = parse_checkpoint(path.read_bytes(), str(path)) if path.exists() else {}
@@ -173,19 +175,16 @@ def _drop_from_cache(data: Path) -> None:
 
 
 def _read_bytes(pid: int) -> int:
-    """What a process has read so far, from wherever; mapped files do not count."""
+    """Return the bytes that a process has read from any source, except memory-mapped files."""
     lines = Path(f"/proc/{pid}/io").read_text().splitlines()
     return next(int(line.split()[1]) for line in lines if line.startswith("rchar:"))
 
 
-# -- a log with very many segments --
-
-
-class _Hasty(PosixDisk):
-    """Waits for no disk: what it writes is thrown away after the run."""
+class _NoSyncDisk(PosixDisk):
+    """Skips fsync, because the data is discarded after the run."""
 
     def open(self, path: Path, *, create: bool = False) -> PosixFile:
-        return _HastyFile(super().open(path, create=create).fd, path)
+        return _NoSyncFile(super().open(path, create=create).fd, path)
 
     def fsync_file(self, path: Path) -> None:
         return
@@ -194,7 +193,7 @@ class _Hasty(PosixDisk):
         return
 
 
-class _HastyFile(PosixFile):
+class _NoSyncFile(PosixFile):
     def fsync(self) -> None:
         return
 
@@ -203,7 +202,7 @@ class _HastyFile(PosixFile):
 def _directory(data: Path) -> Iterator[LogDirectory]:
     directory = LogDirectory.open(
         data,
-        _Hasty(),
+        _NoSyncDisk(),
         SystemClock(),
         settings_for=lambda _: TopicSettings(),
         node_id=kafka_kit.NODE_ID,
@@ -218,7 +217,7 @@ def _directory(data: Path) -> Iterator[LogDirectory]:
 
 
 def write_segments(data: Path, count: int) -> None:
-    """A partition of *count* closed segments of one small batch each, and an active one."""
+    """Write a partition with *count* closed segments of one small batch each, and an active segment."""
     batch = batch_of(2048)
     with _directory(data) as directory:
         log = directory.create(TP, Uuid(os.urandom(16)), TopicSettings())

@@ -1,7 +1,7 @@
-"""A Kafka client that costs next to nothing: prebuilt Produce v9 frames, Fetch v12 answers received into one buffer.
+"""A minimal Kafka client: it sends prebuilt Produce v9 frames and receives Fetch v12 responses into one buffer.
 
-It exists so that the server is the limit. One connection, one topic, partition 0; the frames are hand-laid from the
-protocol's public message layouts and work on any broker.
+Its CPU cost is negligible, so the server is the bottleneck. It uses one connection and partition 0 of one topic. The
+frames follow the public protocol specification and work with any broker.
 """
 
 import socket
@@ -17,8 +17,8 @@ PRODUCE, FETCH = 0, 1
 _BATCH = struct.Struct(">qi11xi")  # base offset, length, last offset delta
 _OFFSET = struct.Struct(">q")
 _IN_FLIGHT = 5
-_EMPTY_ANSWERS = 60
-"""So many in a row (each takes 500 ms) are no longer a bucket that is slow."""
+_MAX_EMPTY_RESPONSES = 60
+"""More consecutive empty responses (500 ms each) than a slow bucket would explain."""
 
 
 def connect(address: str) -> socket.socket:
@@ -42,7 +42,7 @@ def compact(text: str) -> bytes:
 
 
 def frame(api_key: int, version: int, body: bytes) -> bytes:
-    """Length word, request header v2 (correlation id 7, client id "bench"), body."""
+    """Return the length prefix, a v2 request header (correlation id 7, client id "bench") and the body."""
     header = struct.pack(">hhih", api_key, version, 7, 5) + b"bench" + b"\0"
     return struct.pack(">i", len(header) + len(body)) + header + body
 
@@ -69,37 +69,37 @@ def _receive(sock: socket.socket, into: memoryview) -> None:
 
 
 def produce(address: str, topic: str, batch: bytes, total_bytes: int) -> int:
-    """Send the same batch until *total_bytes* are acknowledged; RuntimeError on any error code."""
+    """Send the same batch until *total_bytes* are acknowledged. Raise RuntimeError on any error code."""
     count = max(1, total_bytes // len(batch))
     _produce(address, topic, repeat(produce_frame(topic, batch), count))
     return count * len(batch)
 
 
 def produce_all(address: str, topic: str, batches: Iterable[bytes]) -> None:
-    """Send *batches* in order; RuntimeError on any error code."""
+    """Send *batches* in order. Raise RuntimeError on any error code."""
     _produce(address, topic, (produce_frame(topic, batch) for batch in batches))
 
 
 def _produce(address: str, topic: str, frames: Iterator[bytes]) -> None:
     error_at = 4 + 1 + 1 + len(compact(topic)) + 1 + 4
-    answer, waiting = memoryview(bytearray(4096)), 0
+    response, in_flight = memoryview(bytearray(4096)), 0
     with connect(address) as sock:
         while True:
-            while waiting < _IN_FLIGHT and (frame := next(frames, None)) is not None:
+            while in_flight < _IN_FLIGHT and (frame := next(frames, None)) is not None:
                 sock.sendall(frame)
-                waiting += 1
-            if not waiting:
+                in_flight += 1
+            if not in_flight:
                 return
-            _receive(sock, answer[:4])
-            size = int.from_bytes(answer[:4], "big")
-            _receive(sock, answer[:size])
-            if error := struct.unpack_from(">h", answer, error_at)[0]:
-                raise RuntimeError(f"produce answered with error {error}")
-            waiting -= 1
+            _receive(sock, response[:4])
+            size = int.from_bytes(response[:4], "big")
+            _receive(sock, response[:size])
+            if error := struct.unpack_from(">h", response, error_at)[0]:
+                raise RuntimeError(f"produce failed with error {error}")
+            in_flight -= 1
 
 
 def wait_served(address: str, topic: str) -> None:
-    """Until a topic just made answers; a broker may say for a moment that it is not its leader."""
+    """Wait until a new topic can be fetched. It may briefly return NOT_LEADER_OR_FOLLOWER."""
     pause = threading.Event()
     with closing(Fetcher(address, topic, 4096, wait_ms=0)) as fetcher:
         for _ in range(100):
@@ -113,7 +113,7 @@ def wait_served(address: str, topic: str) -> None:
 
 
 def next_offset(buffer: memoryview, at: int, stop: int, offset: int) -> int:
-    """Behind the last whole batch in [at, stop); *offset* when there is none. The server waits meanwhile."""
+    """Return the offset after the last complete batch in [at, stop), or *offset*. The server idles meanwhile."""
     while at + HEADER_BYTES <= stop:
         base, length, delta = _BATCH.unpack_from(buffer, at)
         at += length + LENGTH_END
@@ -123,7 +123,7 @@ def next_offset(buffer: memoryview, at: int, stop: int, offset: int) -> int:
 
 
 class Fetcher:
-    """Reads a partition onwards, one fetch after the other, into one buffer."""
+    """Reads a partition sequentially, one fetch at a time, into one buffer."""
 
     def __init__(self, address: str, topic: str, max_bytes: int, wait_ms: int = 500) -> None:
         mark = 0x7E7E7E7E7E7E7E7E
@@ -134,7 +134,7 @@ class Fetcher:
         self._records_at = 4 + 1 + 4 + 2 + 4 + 1 + len(compact(topic)) + 1
 
     def fetch(self, offset: int) -> tuple[int, int]:
-        """Give (record bytes, next offset); (0, offset) when there was nothing."""
+        """Return (record bytes, next offset), or (0, offset) for an empty response."""
         _OFFSET.pack_into(self._frame, self._offset_at, offset)
         self._sock.sendall(self._frame)
         _receive(self._sock, self._buffer[:4])
@@ -142,7 +142,7 @@ class Fetcher:
         _receive(self._sock, self._buffer[:size])
         at = self._records_at
         if error := struct.unpack_from(">h", self._buffer, at + 4)[0]:
-            raise RuntimeError(f"fetch of {offset} answered with error {error}")
+            raise RuntimeError(f"fetch at offset {offset} failed with error {error}")
         at += 4 + 2 + 8 + 8 + 8
         aborted = max(0, self._buffer[at] - 1)
         at += 1 + aborted * 17 + 4
@@ -160,15 +160,15 @@ class Fetcher:
             shift += 7
 
     def read(self, start: int, total_bytes: int) -> int:
-        """Read on from *start* until *total_bytes* have come; give the bytes. An empty answer is asked again."""
-        got, offset, empty = 0, start, 0
-        while got < total_bytes:
+        """Read at least *total_bytes* from offset *start* and return the count. Empty responses are retried."""
+        received, offset, empty = 0, start, 0
+        while received < total_bytes:
             length, offset = self.fetch(offset)
             empty = 0 if length else empty + 1
-            if empty > _EMPTY_ANSWERS:
+            if empty > _MAX_EMPTY_RESPONSES:
                 raise RuntimeError(f"no data at offset {offset}")
-            got += length
-        return got
+            received += length
+        return received
 
     def close(self) -> None:
         self._sock.close()

@@ -1,8 +1,8 @@
-"""A relay: two processes that bring a bucket's bytes to a TCP reader; what cold reads are measured with.
+"""The two-process relay that streams a bucket's data to a TCP client in the cold read benchmarks.
 
-`python -m bench.relay broker PLAN` prints "PORT BROKER-PID SOURCE-PID"; `python -m bench.relay source PLAN FD` is its
-child. Wire of the TCP side: the reader sends <i64 offset><i64 max bytes>, gets <i64 length><i64 next offset><bytes>;
-offset -1 empties the cache and closes connections' read-ahead.
+`python -m bench.cold_read_relay broker PLAN` prints "PORT BROKER-PID SOURCE-PID" and starts the `source` subcommand as
+its child. The client sends <i64 offset><i64 max bytes> and receives <i64 length><i64 next offset><bytes>. Offset -1
+empties the cache and cancels read-ahead.
 """
 
 import array
@@ -28,15 +28,15 @@ from bench.measure import Sample, timed
 from tierd.base.clock import SystemClock
 from tierd.tiering.reader import ReaderOptions, RemoteReader
 
-FAR = 1 << 62
+_MAX_OFFSET = 1 << 62
 RESET = -1
-_ASK = struct.Struct(">qq")
+_REQUEST = struct.Struct(">qq")
 _SPANS = struct.Struct(">qq")
 _MAX_SPANS = 64
 
 
 class BareSource:
-    """Fixed ranges in order, *in_flight* GETs at any time, each into a file that goes once it was handed over."""
+    """Downloads fixed ranges in order, *in_flight* at a time, each into an unlinked temporary file."""
 
     def __init__(self, plan: Plan) -> None:
         self._plan = plan
@@ -57,16 +57,16 @@ class BareSource:
         )
 
     def _fetch(self, key: str, start: int, stop: int, path: str) -> tuple[int, int]:
-        answer = self._store.client.get_object(Bucket=self._plan.bucket, Key=key, Range=f"bytes={start}-{stop - 1}")
-        data = answer["Body"].read()
+        response = self._store.client.get_object(Bucket=self._plan.bucket, Key=key, Range=f"bytes={start}-{stop - 1}")
+        data = response["Body"].read()
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
         os.write(fd, data)
         os.unlink(path)
         return fd, len(data)
 
     def serve(self, sock: socket.socket) -> None:
-        while asked := sock.recv(_ASK.size):
-            offset, _ = _ASK.unpack(asked)
+        while request := sock.recv(_REQUEST.size):
+            offset, _ = _REQUEST.unpack(request)
             if offset == RESET:
                 self.reset()
                 sock.send(_SPANS.pack(0, 0))
@@ -80,7 +80,7 @@ class BareSource:
 
 
 class TierdSource:
-    """RemoteReader behind the same socket; what was sent is released when the next question comes."""
+    """Serves the same protocol with RemoteReader. Each result is released when the next request arrives."""
 
     def __init__(self, plan: Plan) -> None:
         self._plan = plan
@@ -100,10 +100,10 @@ class TierdSource:
         sock.setblocking(False)
         reader: RemoteReader | None = None
         release: Callable[[], None] = lambda: None  # noqa: E731
-        while asked := await loop.sock_recv(sock, _ASK.size):
+        while request := await loop.sock_recv(sock, _REQUEST.size):
             release()
             release = lambda: None  # noqa: E731
-            offset, max_bytes = _ASK.unpack(asked)
+            offset, max_bytes = _REQUEST.unpack(request)
             if offset == RESET or reader is None:
                 if reader is not None:
                     await reader.close()
@@ -113,7 +113,7 @@ class TierdSource:
                 reader = RemoteReader(self._store, self._rows, place, SystemClock(), self._options)
                 sock.send(_SPANS.pack(0, 0))
                 continue
-            slice = await reader.read(PART, offset, max_bytes=max_bytes, stop=FAR, committed=False)
+            slice = await reader.read(PART, offset, max_bytes=max_bytes, stop=_MAX_OFFSET, committed=False)
             send_spans(sock, slice.stop or offset, [(s.fd, s.position, s.length) for s in slice.spans])
             release = slice.release
 
@@ -133,7 +133,7 @@ def receive_spans(sock: socket.socket) -> tuple[int, list[tuple[int, int, int]]]
 
 
 def serve_broker(plan_text: str) -> None:
-    """Answer one reader after the other."""
+    """Start the source process and serve one client."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     child = subprocess.Popen(
         [sys.executable, "-m", "bench.relay", "source", plan_text, str(theirs.fileno())],
@@ -144,8 +144,8 @@ def serve_broker(plan_text: str) -> None:
         print(listener.getsockname()[1], os.getpid(), child.pid, flush=True)
         reader, _ = listener.accept()
         reader.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        while asked := reader.recv(_ASK.size, socket.MSG_WAITALL):
-            ours.send(asked)
+        while request := reader.recv(_REQUEST.size, socket.MSG_WAITALL):
+            ours.send(request)
             next_offset, spans = receive_spans(ours)
             reader.sendall(_SPANS.pack(sum(length for _, _, length in spans), next_offset))
             for fd, at, left in spans:
@@ -159,14 +159,14 @@ def serve_broker(plan_text: str) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Relay:
-    """A running pair of processes and a connection to it."""
+    """A running relay and a connection to it."""
 
     sock: socket.socket
     pids: dict[str, int]
 
-    def ask(self, offset: int, max_bytes: int, buffer: memoryview) -> tuple[int, int]:
-        """Read once; (bytes, next offset)."""
-        self.sock.sendall(_ASK.pack(offset, max_bytes))
+    def fetch(self, offset: int, max_bytes: int, buffer: memoryview) -> tuple[int, int]:
+        """Send one request and return (bytes, next offset)."""
+        self.sock.sendall(_REQUEST.pack(offset, max_bytes))
         head = bytearray(_SPANS.size)
         receive(self.sock, memoryview(head))
         length, next_offset = _SPANS.unpack(head)
@@ -174,18 +174,18 @@ class Relay:
         return length, next_offset
 
     def read(self, total_bytes: int, fetch_bytes: int, buffer: memoryview) -> int:
-        """From the start on, as a consumer does."""
+        """Read sequentially from the beginning, like a consumer."""
         done = offset = 0
         while done < total_bytes:
-            length, offset = self.ask(offset, fetch_bytes, buffer)
+            length, offset = self.fetch(offset, fetch_bytes, buffer)
             if not length:
-                raise RuntimeError(f"nothing at {offset}, {done} of {total_bytes} bytes came")
+                raise RuntimeError(f"no data at offset {offset} after {done} of {total_bytes} bytes")
             done += length
         return done
 
     def run(self, total_bytes: int, fetch_bytes: int, buffer: memoryview) -> Sample:
-        """One cold run: the cache is emptied first, outside the time taken."""
-        self.ask(RESET, 0, buffer)
+        """Empty the cache, then time one complete read."""
+        self.fetch(RESET, 0, buffer)
         return timed(lambda: self.read(total_bytes, fetch_bytes, buffer), self.pids)
 
 
@@ -212,7 +212,7 @@ def relay(plan: Plan) -> Iterator[Relay]:
 
 @click.group()
 def main() -> None:
-    """The processes of a relay."""
+    """Run one of the relay's processes."""
 
 
 @main.command()

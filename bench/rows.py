@@ -1,4 +1,4 @@
-"""The local rows of the table: each fills or reads the servers in turn and gives samples by server."""
+"""Local produce and fetch benchmarks. Each runs against the servers in turn and returns their samples."""
 
 import mmap
 from collections.abc import Callable, Mapping, Sequence
@@ -26,41 +26,41 @@ EVENT_LOOP = "bare event loop"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Row:
-    """One line group of the table."""
+    """The throughput samples of one benchmark, by server."""
 
     name: str
     bare: str | None
-    """The server that is the measure of what can be done here."""
+    """The name of the baseline that the other servers are compared with."""
     samples: Mapping[str, Sequence[Sample]]
     private_mib: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
-    """By server and process, after the last round."""
+    """By server and process, measured after the last round."""
 
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """What every row is told."""
+    """The options that apply to every benchmark."""
 
     place: Path
     total_bytes: int
-    """Moved by each server in each round."""
+    """Bytes transferred per server and round."""
     rounds: int
     said: Callable[[str], None]
     with_kafka: bool = True
     cold: bool = False
-    """Recovery reads from the disk, not from the page cache."""
+    """Whether recovery reads from disk instead of the page cache."""
     segments: int = 10_000
-    """Closed ones that a start finds."""
+    """The number of closed segments in the startup benchmark."""
 
 
 def batch_of(size_bytes: int) -> bytes:
-    """A plain batch of 1 KiB records, *size_bytes* long at most."""
+    """Return an uncompressed batch of 1 KiB records that is at most *size_bytes* long."""
     count = max(1, size_bytes // (RECORD_BYTES + 40))
     records = [Record(n, T0_MS + n, b"key-%08d" % n, bytes([n & 0xFF]) * RECORD_BYTES, ()) for n in range(count)]
     return encode_batch(records)
 
 
 def warm_up(server: Server) -> None:
-    """The first GiB in and out: a JVM has compiled what matters after it."""
+    """Produce and fetch 1 GiB, so that the JVM compiles its hot paths."""
     batch = batch_of(64 * 1024)
     server.create("warm-up")
     sent = rawclient.produce(server.address, "warm-up", batch, GIB)
@@ -70,35 +70,39 @@ def warm_up(server: Server) -> None:
 
 
 def produce(servers: list[Server], run: Run, batch_bytes: int) -> Row:
-    """Produce acks=all, five requests in flight, beside a bare receive-and-append loop."""
+    """Produce with acks=all and five requests in flight, compared with the receive-and-append baselines."""
     batch = batch_of(batch_bytes)
     with ExitStack() as stack:
-        place = Path(stack.enter_context(TemporaryDirectory(dir=run.place)))
+        directory = Path(stack.enter_context(TemporaryDirectory(dir=run.place)))
         runs: dict[str, Callable[[], Sample]] = {}
-        for name, kind in ((BARE, "append"), (CHECKED, "keep")):
-            bare = Bare(kind, place / kind)
+        for name, kind in ((BARE, "append"), (CHECKED, "checked-append")):
+            bare = Bare(kind, directory / kind)
             stack.callback(bare.end)
             runs[name] = partial(timed, partial(bare.append, batch, run.total_bytes), {"bare": bare.pid})
         for server in servers:
             topic = _topic(stack, server, f"produce-{batch_bytes}")
-            runs[server.name] = _run(server, lambda at, t: rawclient.produce(at, t, batch, run.total_bytes), topic)
-        runs = {name: partial(_on_used_pages, one, 3 * run.total_bytes) for name, one in runs.items()}
+            runs[server.name] = _run(
+                server, lambda server_address, t: rawclient.produce(server_address, t, batch, run.total_bytes), topic
+            )
+        runs = {name: partial(_with_prefaulted_memory, measure, 3 * run.total_bytes) for name, measure in runs.items()}
         return _row(f"produce, {batch_bytes // 1024} KiB batches", BARE, servers, runs, run)
 
 
-def _on_used_pages(run: Callable[[], Sample], size_bytes: int) -> Sample:
-    """A virtual machine gives free pages back to its host; whoever gets those for the page cache pays threefold."""
+def _with_prefaulted_memory(run: Callable[[], Sample], size_bytes: int) -> Sample:
+    """Touch free memory first. A VM returns free pages to its host, and faulting them back in triples their cost."""
     mmap.mmap(-1, size_bytes, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | mmap.MAP_POPULATE).close()
     return run()
 
 
 def produce_librdkafka(servers: list[Server], run: Run, batch_bytes: int) -> Row:
-    """The same by librdkafka, idempotent: here the client is the limit, and shows what its users get."""
+    """Produce with idempotent librdkafka. The client is the bottleneck, so this shows what its users get."""
     with ExitStack() as stack:
         runs = {}
         for server in servers:
             topic = _topic(stack, server, f"librdkafka-{batch_bytes}")
-            runs[server.name] = _run(server, lambda at, t: _librdkafka(at, t, batch_bytes, run.total_bytes), topic)
+            runs[server.name] = _run(
+                server, lambda server_address, t: _librdkafka(server_address, t, batch_bytes, run.total_bytes), topic
+            )
         return _row(f"produce by librdkafka, {batch_bytes // 1024} KiB batches", None, servers, runs, run)
 
 
@@ -133,13 +137,13 @@ def _librdkafka(address: str, topic: str, batch_bytes: int, total_bytes: int) ->
 
 
 def local_fetch(servers: list[Server], run: Run, fetch_bytes: int) -> Row:
-    """Sequential fetches out of the page cache by a fast reader, beside bare sendfile, also on an event loop."""
+    """Fetch sequentially from the page cache, compared with sendfile baselines with and without an event loop."""
     batch = batch_of(64 * 1024)
     data = run.place / f"send-{fetch_bytes}"
     size = _append_all(data, batch, run.total_bytes + 2 * fetch_bytes)
     with ExitStack() as stack:
         runs: dict[str, Callable[[], Sample]] = {}
-        for name, kind in ((BARE, "send"), (EVENT_LOOP, "turns")):
+        for name, kind in ((BARE, "send"), (EVENT_LOOP, "async-send")):
             bare = Bare(kind, data)
             stack.callback(bare.end)
             read = partial(bare.read, size, fetch_bytes - fetch_bytes % len(batch), run.total_bytes)
@@ -155,7 +159,7 @@ def local_fetch(servers: list[Server], run: Run, fetch_bytes: int) -> Row:
 
 
 def _append_all(path: Path, batch: bytes, total_bytes: int) -> int:
-    """A file written as a log is, batch by batch: the size of the writes decides how the page cache holds them."""
+    """Write the file batch by batch like a log, because the write size determines the page cache's folio size."""
     with path.open("wb", buffering=0) as file:
         for _ in range(total_bytes // len(batch)):
             file.write(batch)

@@ -1,7 +1,7 @@
-"""A catalog of very many segments: what start, look-ups, retention, status and heads cost the tierer.
+"""Measures the tierer with a very large catalog: startup, lookups, retention, status and head updates.
 
-`python -m bench.scale [--segments 1000000] [--partitions 10000]`. The tierer runs here, with its real catalog on disk;
-the bucket is in memory, so that its time is not in the figures, and its requests are counted.
+Run `python -m bench.catalog_scale [--segments 1000000] [--partitions 10000]`. The tierer runs in this process with a
+real catalog on disk. The bucket is in memory, so its latency is excluded, and its requests are counted.
 """
 
 import asyncio
@@ -38,34 +38,34 @@ from tierd.tiering.segments import RemoteSegment
 from tierd.tiering.tierer import Tierer
 
 RECORDS = 1_000
-"""Of a segment."""
+"""Records per segment."""
 _SIZES = {ObjectKind.LOG: 64 * MIB, ObjectKind.INDEXES: 100_000, ObjectKind.MANIFEST: 2_000}
-"""Bytes of a segment's objects."""
-_LOOK_S = 0.02
-"""Not more often: on a busy machine it would be most of the CPU time."""
-_PATIENT_MS = 3_600_000
-"""A busy machine is no bucket that does not answer."""
-_IN_A_PAGE = 333
-"""Segments, three objects each, of a LIST's thousand keys."""
+"""The size of each object of a segment."""
+_SAMPLE_S = 0.02
+"""The sampling interval for loop stalls. A shorter one would dominate the CPU time on a busy machine."""
+_BUCKET_TIMEOUT_MS = 3_600_000
+"""Long enough that a busy machine is not mistaken for an unresponsive bucket."""
+_SEGMENTS_PER_LIST = 333
+"""A LIST returns 1,000 keys, and each segment has three."""
 CATALOG = "catalog.sqlite"
 LOOKUPS = 2_000
 HEADS = 200
 IDLE_S = 120
-"""Two of the passes that come each minute."""
-A_COMMIT = 5_000
+"""Long enough for two of the passes that run every minute."""
+_ROWS_PER_COMMIT = 5_000
 SETTINGS = TopicSettings(local_retention_ms=DAY_MS, retention_ms=400 * DAY_MS, retention_bytes=1 << 60)
 
 
 @click.command()
-@click.option("--segments", default=1_000_000, show_default=True, help="In the bucket.")
-@click.option("--partitions", default=10_000, show_default=True, help="Among which they are.")
-@click.option("--place", type=click.Path(file_okay=False, path_type=Path), help="Where the catalog goes; default /tmp.")
-@click.option("--idle-s", default=IDLE_S, show_default=True, help="So long it is left with nothing to do.")
+@click.option("--segments", default=1_000_000, show_default=True, help="Segments in the bucket.")
+@click.option("--partitions", default=10_000, show_default=True, help="Partitions that they belong to.")
+@click.option("--place", type=click.Path(file_okay=False, path_type=Path), help="Catalog directory. Default: /tmp.")
+@click.option("--idle-s", default=IDLE_S, show_default=True, help="Seconds of the idle measurement.")
 def main(segments: int, partitions: int, place: Path | None, idle_s: int) -> None:
-    """Build it, measure, print a table."""
+    """Build the catalog, measure each step, and print a table."""
     folder = Path(tempfile.mkdtemp(prefix="tierd-scale-", dir=place))
     try:
-        rows = asyncio.run(Scale(folder, segments, partitions).run(idle_s))
+        rows = asyncio.run(_ScaleBenchmark(folder, segments, partitions).run(idle_s))
     finally:
         shutil.rmtree(folder, ignore_errors=True)
     click.echo(f"{segments:,} segments in {partitions:,} partitions\n")
@@ -74,16 +74,16 @@ def main(segments: int, partitions: int, place: Path | None, idle_s: int) -> Non
         click.echo(f"| {' | '.join(row)} |")
 
 
-class Imagined(MemoryStore):
-    """A bucket whose segments nobody has stored: a LIST of a partition's folder makes them up. Requests are counted."""
+class _SyntheticStore(MemoryStore):
+    """A bucket that generates the segment objects of a partition when it is listed, and counts requests."""
 
-    def __init__(self, each: int) -> None:
+    def __init__(self, segments_per_partition: int) -> None:
         super().__init__(SystemClock())
         self.folders: dict[str, int] = {}
-        """The number of each partition."""
+        """Maps each partition's key prefix to its number."""
         self.requests = 0
         self.before = self._count
-        self._each = each
+        self._segments_per_partition = segments_per_partition
 
     def _count(self, operation: str, key: str) -> None:
         self.requests += 1
@@ -94,8 +94,8 @@ class Imagined(MemoryStore):
             yield from super().list(prefix, start_after)
             return
         first = 0 if start_after is None else int(start_after.removeprefix(prefix)[:20]) // RECORDS
-        for n in range(first, self._each):
-            if (n - first) % _IN_A_PAGE == 0:
+        for n in range(first, self._segments_per_partition):
+            if (n - first) % _SEGMENTS_PER_LIST == 0:
                 self.requests += 1
             stem = f"{prefix}{n * RECORDS:020d}-{segment_id(number, n)}"
             for kind, size in _SIZES.items():
@@ -106,41 +106,41 @@ def segment_id(partition: int, n: int) -> Uuid:
     return Uuid(hashlib.blake2b(b"%d/%d" % (partition, n), digest_size=16).digest())
 
 
-class Scale:
-    """One run; each step tells what it took."""
+class _ScaleBenchmark:
+    """One run of all steps."""
 
     def __init__(self, folder: Path, segments: int, partitions: int) -> None:
-        self._folder, self._each = folder, segments // partitions
+        self._folder, self._segments_per_partition = folder, segments // partitions
         self._parts = [PartitionId(Uuid(os.urandom(16)), 0) for _ in range(partitions)]
         self._now_ms = SystemClock().now_ms()
         self._rows: list[tuple[str, ...]] = []
-        self._store = Imagined(self._each)
+        self._store = _SyntheticStore(self._segments_per_partition)
         self._folders = [KEYS.partition_folder(f"t{n}", part.topic_id, 0) for n, part in enumerate(self._parts)]
         self._store.folders = {folder: n for n, folder in enumerate(self._folders)}
 
     async def run(self, idle_s: int) -> list[tuple[str, ...]]:
         first = self._tierer()
-        await first.open(self._request({}))  # the archive begins
+        await first.open(self._request({}))  # initializes the archive
         await first.close()
         self._fill()
         tierer = self._tierer()
         request = self._request({part: self._view(part, n) for n, part in enumerate(self._parts)})
-        await self._measured("start: claim, views, what the bucket has of each partition", lambda: tierer.open(request))
+        await self._measured("start: claim the bucket and load each partition", lambda: tierer.open(request))
         await self._measured(f"{LOOKUPS:,} look-ups of an offset", lambda: self._look_up(tierer.state.catalog))
-        await self._measured("retention pass, with the daily look at each segment", tierer.retention.tick)
+        await self._measured("retention pass, with the daily check of each segment", tierer.retention.tick)
         await self._measured("retention pass", tierer.retention.tick)
         await self._measured("status", tierer.status)
         parts = self._parts[:HEADS]
         await self._measured(f"{HEADS} heads written the first time", lambda: tierer.publisher.heads(parts))
         await self._measured(f"{HEADS} heads written again", lambda: tierer.publisher.heads(parts))
-        await self._measured("all other heads, as after each start", tierer.publisher.tick)
+        await self._measured("all other heads, as after each startup", tierer.publisher.tick)
         tierer.schedule()
-        await self._measured(f"{idle_s} s with nothing to do", lambda: asyncio.sleep(idle_s))
+        await self._measured(f"{idle_s} s idle", lambda: asyncio.sleep(idle_s))
         await tierer.close()
         return self._rows
 
     def _tierer(self) -> Tierer:
-        options = TiererOptions(remote=REMOTE, state_dir=self._folder, silence_ms=_PATIENT_MS)
+        options = TiererOptions(remote=REMOTE, state_dir=self._folder, silence_ms=_BUCKET_TIMEOUT_MS)
         bucket = Bucket(self._store, KEYS, "memory:", NO_KEYS)
         return Tierer(options, SystemClock(), bucket, Catalog.open(self._folder / CATALOG), FolderTier())
 
@@ -152,14 +152,14 @@ class Scale:
     def _fill(self) -> None:
         catalog = Catalog.open(self._folder / CATALOG)
         rows = (row for n, part in enumerate(self._parts) for row in self._segments(part, n))
-        while some := list(islice(rows, A_COMMIT)):
-            catalog.finished(*some)
+        while chunk := list(islice(rows, _ROWS_PER_COMMIT)):
+            catalog.finished(*chunk)
         catalog.close()
 
     def _segments(self, part: PartitionId, number: int) -> Iterator[CatalogSegment]:
-        for n in range(self._each):
+        for n in range(self._segments_per_partition):
             own_id = segment_id(number, n)
-            since_ms = self._now_ms - (self._each - n) * DAY_MS
+            since_ms = self._now_ms - (self._segments_per_partition - n) * DAY_MS
             remote = RemoteSegment(
                 part=part, topic=f"t{number}", base=n * RECORDS, next_base=(n + 1) * RECORDS, segment_id=own_id,
                 stem=f"{self._folders[number]}{n * RECORDS:020d}-{own_id}",
@@ -176,8 +176,8 @@ class Scale:
             )
 
     def _view(self, part: PartitionId, number: int) -> PartitionView:
-        """Nothing of it is on the disk but an empty active segment."""
-        end = self._each * RECORDS
+        """Return a view whose only local segment is an empty active one."""
+        end = self._segments_per_partition * RECORDS
         return PartitionView(
             name=TopicPartition(f"t{number}", 0), id=part, directory=self._folder / f"t{number}-0", settings=SETTINGS,
             log_start=0, local_start=end, log_end=end, last_stable=end, recovery_point=end, leader_epoch=1, closed=(),
@@ -185,36 +185,46 @@ class Scale:
         )  # fmt: skip
 
     async def _look_up(self, catalog: Catalog) -> None:
-        dice = random.Random(1)
+        rng = random.Random(1)
         for _ in range(LOOKUPS):
-            assert catalog.covering(dice.choice(self._parts), dice.randrange(self._each * RECORDS)) is not None
+            assert (
+                catalog.covering(rng.choice(self._parts), rng.randrange(self._segments_per_partition * RECORDS))
+                is not None
+            )
 
-    async def _measured(self, what: str, work: Callable[[], Awaitable[object]]) -> None:
-        """With the longest time for which nothing else could run on the loop."""
+    async def _measured(self, step: str, work: Callable[[], Awaitable[object]]) -> None:
+        """Time *work*, and record the longest event loop stall during it."""
         longest, stop = 0.0, asyncio.Event()
 
         async def watch() -> None:
             nonlocal longest
             while not stop.is_set():
-                begun = time.perf_counter()
-                await asyncio.sleep(_LOOK_S)
-                longest = max(longest, time.perf_counter() - begun - _LOOK_S)
+                started_s = time.perf_counter()
+                await asyncio.sleep(_SAMPLE_S)
+                longest = max(longest, time.perf_counter() - started_s - _SAMPLE_S)
 
         watching = asyncio.create_task(watch())
-        requests, begun, cpu_s = self._store.requests, time.perf_counter(), time.process_time()
+        requests, started_s, cpu_s = self._store.requests, time.perf_counter(), time.process_time()
         await work()
-        took_s, cpu_s = time.perf_counter() - begun, time.process_time() - cpu_s
+        took_s, cpu_s = time.perf_counter() - started_s, time.process_time() - cpu_s
         stop.set()
         await watching
-        asked = self._store.requests - requests
+        request_count = self._store.requests - requests
         self._rows.append(
-            (what, f"{took_s:.2f}", f"{cpu_s:.2f}", f"{longest * 1000:.0f}", f"{asked:,}", f"{_memory_mib():.0f}")
+            (
+                step,
+                f"{took_s:.2f}",
+                f"{cpu_s:.2f}",
+                f"{longest * 1000:.0f}",
+                f"{request_count:,}",
+                f"{_memory_mib():.0f}",
+            )
         )
         click.echo(f"| {' | '.join(self._rows[-1])} |", err=True)
 
 
 def _memory_mib() -> float:
-    """The most that this process has had, the bucket in memory included. `ru_maxrss` begins at the parent's."""
+    """Return the peak RSS, including the in-memory bucket. `ru_maxrss` would start at the parent's peak."""
     return int(Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0]) / 1024
 
 

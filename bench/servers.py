@@ -1,4 +1,4 @@
-"""The servers under test, each with its pids: tierd (a bucket or none) and a real Kafka."""
+"""Starts the servers under test: tierd, with or without a bucket, and Kafka."""
 
 import os
 import platform
@@ -24,12 +24,12 @@ KAFKA_JVM = (
     "-Xmx1g", "-Xms1g", "-XX:+UseG1GC", "-XX:MaxGCPauseMillis=20",
     "-XX:InitiatingHeapOccupancyPercent=35", "-XX:+ExplicitGCInvokesConcurrent",
 )  # fmt: skip
-"""What Kafka's own start script gives."""
+"""The flags of Kafka's own start script."""
 
 
 @dataclass(frozen=True, slots=True)
 class Server:
-    """Something that speaks Kafka at *address*; CPU and memory are charged to *pids*."""
+    """A Kafka-protocol server at *address*. CPU time and memory are measured for *pids*."""
 
     name: str
     address: str
@@ -38,7 +38,7 @@ class Server:
     data: Path = field(default=Path(), compare=False)
 
     def create(self, topic: str, **config: str) -> None:
-        """A topic with one partition, ready to be used; raises when it is there."""
+        """Create a topic with one partition and wait until it is served. Raise if it already exists."""
         new = NewTopic(topic, 1, 1, config={k.replace("_", "."): v for k, v in config.items()})
         admin = AdminClient({"bootstrap.servers": self.address, "log_level": 4})
         admin.create_topics([new])[topic].result(60)
@@ -49,13 +49,12 @@ class Server:
         admin.delete_topics([topic])[topic].result(60)
 
     def private_mib(self) -> dict[str, float]:
-        """By process."""
         return {name: private_mib(pid) for name, pid in self.pids.items()}
 
 
 @contextmanager
 def tierd(place: Path, remote: str | None = None, *sets: str, server: weed.Weed | None = None) -> Iterator[Server]:
-    """tierd with its data in *place*, stopped cleanly at the end; *sets* are settings as `--set` takes them."""
+    """Run tierd with its data under *place*, and shut it down cleanly. *sets* are `--set` arguments."""
     words = ["segment.bytes=64MiB", "log.level=warning", *sets]
     if server is not None:
         words += [f"remote.s3.endpoint={server.endpoint}", "remote.s3.region=us-east-1"]
@@ -72,13 +71,12 @@ def tierd(place: Path, remote: str | None = None, *sets: str, server: weed.Weed 
 
 
 @contextmanager
-def kafka(place: Path, others: Mapping[str, str] | None = None) -> Iterator[Server | None]:
-    """A real Kafka with the JVM flags of its own start script; None where Java or Maven is missing. *others* are
-    settings."""
+def kafka(place: Path, overrides: Mapping[str, str] | None = None) -> Iterator[Server | None]:
+    """Run Kafka with the extra settings *overrides*. Yield None if Java or Maven is missing."""
     if not has_kafka():
         yield None
         return
-    settings = {"log.segment.bytes": str(64 << 20), "log.segment.delete.delay.ms": "1000", **(others or {})}
+    settings = {"log.segment.bytes": str(64 << 20), "log.segment.delete.delay.ms": "1000", **(overrides or {})}
     with kafka_kit.running(place, settings, KAFKA_JVM) as broker:
         yield Server(KAFKA, broker.address, {"kafka": broker.pid}, data=broker.data)
 
@@ -88,7 +86,7 @@ def has_kafka() -> bool:
 
 
 def machine() -> str:
-    """The line that every table needs above it."""
+    """Describe the date, hardware and versions, for the line above each table."""
     lines = Path("/proc/cpuinfo").read_text().splitlines()
     model = next((line.split(":")[1].strip() for line in lines if "model name" in line), "?")
     memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / GIB

@@ -1,4 +1,4 @@
-"""Prints what was measured: medians with spread, ratios, CPU, requests, memory. A table, and JSON for scripts."""
+"""Formats benchmark results as Markdown tables and as JSON: medians, ranges, ratios, CPU time, requests and memory."""
 
 import json
 from collections.abc import Mapping, Sequence
@@ -15,7 +15,7 @@ from bench.servers import KAFKA
 
 
 def throughput(row: Row) -> list[dict[str, Any]]:
-    """One dict a server: mb_per_s and cpu_s_per_gib as [low, median, high], ratios of the medians, and the rest."""
+    """Return one dict per server. mb_per_s and cpu_s_per_gib are [low, median, high]; ratios compare medians."""
     medians = {name: spread(s.mb_per_s for s in samples).median for name, samples in row.samples.items()}
     out = []
     for name, samples in row.samples.items():
@@ -50,23 +50,23 @@ def _requests(samples: Sequence[Sample]) -> float | None:
 
 
 def waits(row: Waits) -> list[dict[str, Any]]:
-    """One dict a server: p50 and p99 in ms, and the ratio of the p50s to the bare one."""
-    middles = {name: percentile(taken, 0.5) for name, taken in row.ms.items()}
+    """Return one dict per server, with p50 and p99 in ms and the ratio of its p50 to the baseline's."""
+    medians = {name: percentile(times, 0.5) for name, times in row.ms.items()}
     return [
         {
             "row": row.name,
             "server": name,
-            "count": len(taken),
-            "p50_ms": middles[name],
-            "p99_ms": percentile(taken, 0.99),
-            "of_bare": _ratio(middles, name, row.bare),
+            "count": len(times),
+            "p50_ms": medians[name],
+            "p99_ms": percentile(times, 0.99),
+            "of_bare": _ratio(medians, name, row.bare),
         }
-        for name, taken in row.ms.items()
+        for name, times in row.ms.items()
     ]
 
 
 def starts(row: Starts) -> list[dict[str, Any]]:
-    """One dict a server: seconds until ready and CPU seconds as [low, median, high], MiB read, memory."""
+    """Return one dict per server. Seconds until ready and CPU seconds are [low, median, high]."""
     out = []
     for name, samples in row.samples.items():
         wall, cpu = spread(s.wall_s for s in samples), spread(sum(s.cpu_s.values()) for s in samples)
@@ -83,8 +83,8 @@ def starts(row: Starts) -> list[dict[str, Any]]:
     return out
 
 
-def percentile(taken: Sequence[float], share: float) -> float:
-    ordered = sorted(taken)
+def percentile(times: Sequence[float], share: float) -> float:
+    ordered = sorted(times)
     return ordered[min(len(ordered) - 1, int(share * len(ordered)))]
 
 
@@ -92,22 +92,37 @@ AnyRow = Row | Waits | Starts | Crowd
 
 
 def markdown(rows: Sequence[AnyRow]) -> str:
-    """One table for what was moved, one for what was waited for, one for starts; as a page can take them."""
-    moved = [_moved(line) for row in rows if isinstance(row, Row) for line in throughput(row)]
-    waited = [_waited(line) for row in rows if isinstance(row, Waits) for line in waits(row)]
-    started = [_started(line) for row in rows if isinstance(row, Starts) for line in starts(row)]
-    crowded = [_crowded(line) for row in rows if isinstance(row, Crowd) for line in crowd_rows.lines(row)]
-    tables = ((_MOVED, moved), (_WAITED, waited), (_STARTED, started), (_CROWDED, crowded))
+    """Return one table for each type of result: throughput, latency, startup and many connections."""
+    throughputs = [_throughput_cells(line) for row in rows if isinstance(row, Row) for line in throughput(row)]
+    latencies = [_latency_cells(line) for row in rows if isinstance(row, Waits) for line in waits(row)]
+    startups = [_startup_cells(line) for row in rows if isinstance(row, Starts) for line in starts(row)]
+    connections = [_connections_cells(line) for row in rows if isinstance(row, Crowd) for line in crowd_rows.lines(row)]
+    tables = (
+        (_THROUGHPUT_HEADER, throughputs),
+        (_LATENCY_HEADER, latencies),
+        (_STARTUP_HEADER, startups),
+        (_CONNECTIONS_HEADER, connections),
+    )
     return "\n\n".join(_table(head, lines) for head, lines in tables if lines)
 
 
-_STARTED = ("work", "server", "s until ready", "MiB read", "CPU s", "private MiB")
-_MOVED = ("work", "server", "MB/s", "x bare", "x Kafka", "CPU s/GiB", "by process", "requests/GiB", "private MiB")
-_CROWDED = ("work", "connections", "server", "answers/s", "p50 ms", "p99 ms", "p99.9 ms", "CPU us/answer")
-_WAITED = ("work", "server", "reads", "p50 ms", "p99 ms", "x bare")
+_STARTUP_HEADER = ("work", "server", "s until ready", "MiB read", "CPU s", "private MiB")
+_THROUGHPUT_HEADER = (
+    "work",
+    "server",
+    "MB/s",
+    "x bare",
+    "x Kafka",
+    "CPU s/GiB",
+    "by process",
+    "requests/GiB",
+    "private MiB",
+)
+_CONNECTIONS_HEADER = ("work", "connections", "server", "answers/s", "p50 ms", "p99 ms", "p99.9 ms", "CPU us/answer")
+_LATENCY_HEADER = ("work", "server", "reads", "p50 ms", "p99 ms", "x bare")
 
 
-def _moved(line: Mapping[str, Any]) -> list[str]:
+def _throughput_cells(line: Mapping[str, Any]) -> list[str]:
     return [
         line["row"],
         line["server"],
@@ -121,18 +136,18 @@ def _moved(line: Mapping[str, Any]) -> list[str]:
     ]
 
 
-def _waited(line: Mapping[str, Any]) -> list[str]:
-    middle, late = _number(line["p50_ms"], 1), _number(line["p99_ms"], 1)
-    return [line["row"], line["server"], str(line["count"]), middle, late, _number(line["of_bare"], 2)]
+def _latency_cells(line: Mapping[str, Any]) -> list[str]:
+    middle, p99 = _number(line["p50_ms"], 1), _number(line["p99_ms"], 1)
+    return [line["row"], line["server"], str(line["count"]), middle, p99, _number(line["of_bare"], 2)]
 
 
-def _crowded(line: Mapping[str, Any]) -> list[str]:
-    waited = [_number(line[f"p{percent:g}_ms"], 2) for percent in PERCENTILES]
+def _connections_cells(line: Mapping[str, Any]) -> list[str]:
+    latencies = [_number(line[f"p{percent:g}_ms"], 2) for percent in PERCENTILES]
     speed, spent = _number(line["per_s"], 0), _number(line["cpu_us"], 0)
-    return [line["row"], str(line["connections"]), line["server"], speed, *waited, spent]
+    return [line["row"], str(line["connections"]), line["server"], speed, *latencies, spent]
 
 
-def _started(line: Mapping[str, Any]) -> list[str]:
+def _startup_cells(line: Mapping[str, Any]) -> list[str]:
     return [
         line["row"],
         line["server"],

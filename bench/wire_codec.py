@@ -1,4 +1,4 @@
-"""Cost of one call of the hand-written codecs, beside kio's: `python -m bench.wire_codec`."""
+"""Times the hand-written Produce and Fetch codecs, compared with kio's: `python -m bench.wire_codec`."""
 
 import datetime
 import importlib
@@ -29,8 +29,8 @@ def main() -> None:
 
 def _calls() -> list[tuple[str, Callable[[], object]]]:
     big, many = _produce(1, 1 << 20), _produce(20, 4096)
-    one, fifty = _fetch(1), _fetch(50)
-    kio_one, kio_fifty, kio_reader = bytes(one), bytes(fifty), entity_reader(load_request_schema(1, 12))
+    single, fifty = _fetch(1), _fetch(50)
+    kio_one, kio_fifty, kio_reader = bytes(single), bytes(fifty), entity_reader(load_request_schema(1, 12))
     header = memoryview(bytes.fromhex("0001 000c 00000007 0007") + b"rdkafka\0")
     buffer = FrameBuffer(1 << 20)
 
@@ -40,12 +40,12 @@ def _calls() -> list[tuple[str, Callable[[], object]]]:
         buffer.next_frame()
 
     def produced(partitions: int) -> Callable[[], object]:
-        answer = [("topic", [PartitionProduced(index, 0, 5, None, 0) for index in range(partitions)])]
-        return lambda: encode_produce_response(1, 9, answer)
+        response = [("topic", [PartitionProduced(index, 0, 5, None, 0) for index in range(partitions)])]
+        return lambda: encode_produce_response(1, 9, response)
 
     def fetched(partitions: int) -> Callable[[], object]:
-        answer = [("topic", [PartitionFetched(index, 0, 5, 5, 0, None, 1 << 16) for index in range(partitions)])]
-        return lambda: encode_fetch_response(1, 12, answer)
+        response = [("topic", [PartitionFetched(index, 0, 5, 5, 0, None, 1 << 16) for index in range(partitions)])]
+        return lambda: encode_fetch_response(1, 12, response)
 
     return [
         ("frame of 100 B", frame),
@@ -54,7 +54,7 @@ def _calls() -> list[tuple[str, Callable[[], object]]]:
         ("decode Produce v9, 20 partitions of 4 KiB", lambda: decode_produce(many, 0, 9)),
         ("encode Produce v9, 1 partition", produced(1)),
         ("encode Produce v9, 20 partitions", produced(20)),
-        ("decode Fetch v12, 1 partition", lambda: decode_fetch(one, 0, 12)),
+        ("decode Fetch v12, 1 partition", lambda: decode_fetch(single, 0, 12)),
         ("  the same by kio", lambda: kio_reader(kio_one, 0)),
         ("decode Fetch v12, 50 partitions", lambda: decode_fetch(fifty, 0, 12)),
         ("  the same by kio", lambda: kio_reader(kio_fifty, 0)),

@@ -14,7 +14,7 @@ from tierd.web.notify import Notifier
 def test_each_part_says_how_far_it_is_and_asks_for_time_only_while_it_goes_on(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name in ("FIRST_LOOK_S", "LOOK_S"):
+    for name in ("FIRST_POLL_S", "POLL_S"):
         monkeypatch.setattr(starting, name, 0.001)
     path = tmp_path / "notify"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:

@@ -194,13 +194,10 @@ def _print_report(
         where = f"{TOPIC}-{metadata_partition(partition.part, partitions)}"
         released = f", {partition.released} of them pending deletion" if partition.released else ""
         contents = f"{len(partition.segments)} segments, {size(partition.size_bytes)}{released}"
-        click.echo(
-            f"{partition.topic}-{partition.part.partition}: offsets {partition.log_start} to {partition.log_end} (exclusive), {contents}; {where}"
-        )
+        name = f"{partition.topic}-{partition.part.partition}"
+        click.echo(f"{name}: offsets {partition.log_start} to {partition.log_end} (exclusive), {contents}; {where}")
         for start, stop in partition.lost:
-            click.echo(
-                f"{partition.topic}-{partition.part.partition}: offsets {start} to {stop - 1} are missing", err=True
-            )
+            click.echo(f"{name}: offsets {start} to {stop - 1} are missing", err=True)
     undeleted = sorted({partition.topic for partition in export.deleted if partition.has_objects})
     if undeleted:
         click.echo(f"Kafka will not remove the objects of these deleted topics: {', '.join(undeleted)}", err=True)

@@ -50,7 +50,7 @@ EXIT_CODES = {
     Exit.FAILED: "Failure.",
     Exit.USAGE: "Invalid arguments or settings.",
     Exit.PINNED: "Some segments cannot be copied yet.",
-    Exit.REFUSED: "Refused to start: directory in use, wrong bucket, or bucket owned by another instance.",
+    Exit.REFUSED: "Refused to run: directory in use, wrong bucket, or bucket owned by another instance.",
     Exit.BUCKET_SILENT: "The bucket is unavailable or not claimed.",
 }
 

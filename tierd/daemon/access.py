@@ -1,4 +1,4 @@
-"""Access rules and quotas of a registry that is lost come back from the bucket. Losing them never opens anything."""
+"""Restores ACLs and quotas from the bucket after the registry was lost. Losing them must never grant more access."""
 
 import asyncio
 import logging
@@ -14,62 +14,62 @@ from tierd.remote.view import ClaimState
 
 log = logging.getLogger(__name__)
 
-_SURELY, _PERHAPS, _NOTHING = "an earlier run", "perhaps an earlier run", ""
-_CLOSED: Final = "start with allow.everyone.if.no.acl.found=false; a later start may have it on"
+_EARLIER_RUN, _POSSIBLE_EARLIER_RUN, _RESTORED = "an earlier run", "perhaps an earlier run", ""
+_REMEDY: Final = "start with allow.everyone.if.no.acl.found=false; it can be enabled again afterwards"
 
 
 def owe(registry: Registry, *, earlier: bool) -> None:
-    """The registry is new; *earlier*: the bucket has been written to before, as far as it has answered."""
-    registry.put(OWED, _SURELY if earlier else _PERHAPS)
+    """Record that a new registry still needs the bucket's ACLs. *earlier*: the bucket is known to have been used."""
+    registry.put(OWED, _EARLIER_RUN if earlier else _POSSIBLE_EARLIER_RUN)
 
 
 def objection(file: AccessFile | None, access: Access, *, earlier: bool) -> str | None:
-    """Why a start would let in whom the lost rules kept out; None: it would not. *file*: what the bucket has."""
+    """Return why starting would admit clients that the lost ACLs denied, or None. *file* is the bucket's backup."""
     if file is None:
         if earlier and access.authorizer and access.allow_without_acl:
-            return f"the access rules of this archive are lost, and what they closed would be open: {_CLOSED}"
+            return f"the ACLs of this archive are lost, so protected resources would be open to everyone: {_REMEDY}"
         return None
     if file.enforced and not access.authorizer:
         return (
-            "clients of this archive were held to access rules, and these settings would let everybody do everything: "
-            "start with authorizer.enable=true; a later start may have it off"
+            "this archive was protected by ACLs, but these settings would allow every operation: start with "
+            "authorizer.enable=true; it can be disabled again afterwards"
         )
     return None
 
 
 async def settle(registry: Registry, tier: AccessTier, access: Access) -> None:
-    """Before clients come: what the registry is owed is there, or kept for a start to which the bucket answers.
+    """Restore pending ACLs and quotas before clients connect. If the bucket is unreachable, they stay pending.
 
-    Raises StartRefused, RemoteUnavailable, DiskFull.
+    Raise StartRefused, RemoteUnavailable or DiskFull.
     """
-    owed = registry.get(OWED)
-    if not owed:
+    pending = registry.get(OWED)
+    if not pending:
         return
     if tier.claim.state is not ClaimState.HELD:
         if access.authorizer and access.allow_without_acl:
-            raise StartRefused(f"the bucket, which may know access rules, does not answer: {_CLOSED}")
-        log.warning("access rules and quotas of an earlier run come back at a start to which the bucket answers")
+            raise StartRefused(f"cannot load ACLs because the bucket is unreachable: {_REMEDY}")
+        log.warning("ACLs and quotas were not loaded; restart when the bucket is reachable")
         return
     try:
         file = await tier.newest_access()
     except CorruptFile as error:
-        raise StartRefused(
-            f"{error}: these are the access rules; without that object those before them count"
-        ) from error
-    if (why := objection(file, access, earlier=owed == _SURELY)) is not None:
-        raise StartRefused(why)
-    await asyncio.to_thread(_take, registry, file)
+        raise StartRefused(f"cannot restore ACLs: {error}; remove that object to use the previous backup") from error
+    if (reason := objection(file, access, earlier=pending == _EARLIER_RUN)) is not None:
+        raise StartRefused(reason)
+    await asyncio.to_thread(_apply_backup, registry, file)
 
 
-def _take(registry: Registry, file: AccessFile | None) -> None:
-    """What somebody has said here meanwhile counts."""
+def _apply_backup(registry: Registry, file: AccessFile | None) -> None:
+    """Merge the backup into the registry. Quotas that were set locally in the meantime take precedence."""
     if file is not None:
-        known = {row[:2] for row in registry.quotas()}
+        local_keys = {row[:2] for row in registry.quotas()}
         registry.change_acls(file.acls, ())
-        registry.change_quotas([row for row in file.quotas if row[:2] not in known], ())
-        facts = {"rules": len(file.acls), "quotas": len(file.quotas), "as of": utc(file.taken_ms)}
-        log.info("access rules and quotas taken from the bucket", extra=facts)
+        registry.change_quotas([row for row in file.quotas if row[:2] not in local_keys], ())
+        fields = {"rules": len(file.acls), "quotas": len(file.quotas), "as of": utc(file.taken_ms)}
+        log.info("restored ACLs and quotas from the bucket", extra=fields)
         if file.users and not registry.passwords():
-            facts = {"users": file.users}
-            log.warning("passwords are not in the bucket: make the users again (`tierd users add`)", extra=facts)
-    registry.put(OWED, _NOTHING)
+            fields = {"users": file.users}
+            log.warning(
+                "passwords are not stored in the bucket: recreate the users with `tierd users add`", extra=fields
+            )
+    registry.put(OWED, _RESTORED)

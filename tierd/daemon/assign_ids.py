@@ -36,7 +36,7 @@ class IdOrigin(StrEnum):
 class Assignment:
     topic: str
     partitions: tuple[int, ...]
-    """Those that get the id."""
+    """The partitions that get the id."""
     topic_id: Uuid | None = None
     """None after an error, and for a new id in a dry run."""
     origin: IdOrigin | None = None
@@ -61,7 +61,7 @@ def assign_topic_ids(
     wanted: Callable[[str], bool] = lambda topic: True,
     dry_run: bool = False,
 ) -> Iterator[Assignment]:
-    """Yield one result for each topic whose directories need an id. Raises RemoteUnavailable, DiskFull, OSError."""
+    """Yield one result for each topic whose directories need an id. Raise RemoteUnavailable, DiskFull or OSError."""
     chooser = _IdChooser(bucket, next(filter(None, map(kafka_cluster_id, data_dirs)), None), now_ms, dry_run)
     for name, topic in sorted(_find_topics(data_dirs).items()):
         result = chooser.choose(name, topic, registered.get(name)) if wanted(name) else None
@@ -92,20 +92,22 @@ class _IdChooser:
             if known and registered is None and (assigned := self._earlier_id(name, topic, known)):
                 partitions = tuple(n for n in sorted(topic.ids) if topic.ids[n] != assigned)
                 return replace(result, partitions=partitions, topic_id=assigned, origin=IdOrigin.BUCKET)
-            found = None if known else self._resolve(name, topic, None)
+            resolution = None if known else self._resolve(name, topic, None)
         except CorruptFile as error:
             return replace(result, partitions=tuple(sorted(topic.ids)), error=str(error))
-        if found is not None:
-            warning = f"it does not continue the archived topic because {found.reason}" if found.reason else None
-            origin = IdOrigin.NEW if found.is_new else IdOrigin.BUCKET
-            return replace(result, topic_id=found.topic_id, origin=origin, warning=warning)
+        if resolution is not None:
+            warning = (
+                f"it does not continue the archived topic because {resolution.reason}" if resolution.reason else None
+            )
+            origin = IdOrigin.NEW if resolution.is_new else IdOrigin.BUCKET
+            return replace(result, topic_id=resolution.topic_id, origin=origin, warning=warning)
         if len(known) > 1:
             ids = ", ".join(sorted(map(str, known)))
             return replace(result, error=f"the topic has several ids ({ids}); move the outdated directories away")
         return replace(result, topic_id=known.pop(), origin=IdOrigin.REGISTRY if registered else IdOrigin.PARTITIONS)
 
     def _earlier_id(self, name: str, topic: _Topic, known: set[Uuid]) -> Uuid | None:
-        """The id under which the topic was archived before Kafka gave it one. An interrupted run leaves both."""
+        """Return the id under which the topic was archived before Kafka gave it one. An interrupted run leaves both."""
         histories = read_topic_ids(self.bucket.store, self.bucket.keys, name)[0].histories if self.bucket else ()
         kafka_ids = known - {history.topic_id for history in histories}
         if not histories or len(kafka_ids) != 1:

@@ -1,4 +1,4 @@
-"""Who this run is, as the bucket's claims name it (remote/LAYOUT.md): a copied data directory is another holder."""
+"""The identity under which this process claims the bucket (remote/LAYOUT.md). A copied data directory gets another."""
 
 import os
 import socket
@@ -12,7 +12,7 @@ _MACHINE_ID = Path("/etc/machine-id")
 
 
 def identity(directory_id: Uuid, inode: int) -> Identity:
-    """A new incarnation for each call. Without a machine id (containers) the host name stands for it."""
+    """Return an identity with a new incarnation id. The host name substitutes for a missing machine id (containers)."""
     machine = _MACHINE_ID.read_text().strip() if _MACHINE_ID.exists() else ""
     host = socket.gethostname()
     holder = Holder(directory_id=str(directory_id), machine_id=machine or host, inode=inode)

@@ -1,7 +1,8 @@
-"""A start with nothing but the bucket (`serve --recover`): the host that wrote it is lost.
+"""Disaster recovery (`serve --recover`): starts from the bucket alone after the host that wrote it was lost.
 
-The registry notes that it goes on until all is there. A start that finds the note goes on with it, and serves nobody
-before it is through: topics, then their logs behind the bucket's end, then what groups have committed.
+A marker in the registry lasts until the recovery is complete. A startup that finds the marker continues the recovery
+and serves no clients until then. Topics are recovered first, then their logs, which start at the remote end offset, and
+finally consumer group offsets.
 """
 
 import logging
@@ -22,76 +23,79 @@ from tierd.tiering.options import OpenReport, TopicState
 
 log = logging.getLogger(__name__)
 
-_NOTE, _UNDER_WAY, _DONE = "recovery", "under way", ""
+_MARKER, _IN_PROGRESS, _DONE = "recovery", "under way", ""
 
 
 @dataclass(frozen=True, slots=True)
 class Recovery:
-    """One that is under way. Loop thread only."""
+    """A recovery in progress. Event loop thread only."""
 
     registry: Registry
 
     async def take_topics(self, partitions: Partitions, report: OpenReport) -> None:
-        """Make the bucket's topics. Raises RemoteUnavailable, DiskFull, OSError."""
+        """Create the topics that the bucket has. Raise RemoteUnavailable, DiskFull or OSError."""
         if report.claim.state is not ClaimState.HELD:
-            raise RemoteUnavailable(f"the bucket could not be claimed: {report.claim.detail}; start again, it goes on")
-        await take_topics(partitions, _rows(report.topics))
+            raise RemoteUnavailable(f"cannot claim the bucket: {report.claim.detail}; restart to continue the recovery")
+        await take_topics(partitions, _live_topics(report.topics))
 
     async def finish(self, broker: Broker, link: TierLink) -> None:
-        """What groups have committed comes back; then it is over. Raises TierdError, OSError."""
+        """Restore the consumer group offsets and mark the recovery complete. Raise TierdError or OSError."""
         partitions = broker.partitions
         file = await KeptFiles(link).newest_groups()
         if file is None:
-            log.warning("the bucket knows of no consumer group: each begins where its clients say")
+            log.warning("the bucket has no consumer group offsets: consumers will use auto.offset.reset")
         else:
             restored = await restore_groups(file, broker.parts.coordinator, partitions)
             taken = utc(file.taken_ms)
-            facts = {"groups": restored.groups, "offsets": restored.offsets, "as of": taken}
-            log.info("consumer groups taken from the bucket", extra=facts)
+            fields = {"groups": restored.groups, "offsets": restored.offsets, "as of": taken}
+            log.info("restored consumer group offsets from the bucket", extra=fields)
             if restored.clamped or restored.dropped:
-                facts = {"moved back": restored.clamped, "of topics that are gone": restored.dropped}
-                log.warning("some offsets of groups lay behind what the bucket has", extra=facts)
+                fields = {"moved back": restored.clamped, "of topics that are gone": restored.dropped}
+                log.warning(
+                    "some group offsets were past the end of the bucket's logs or belonged to deleted topics",
+                    extra=fields,
+                )
         self.registry.put(INHERITED, "recovery")
-        self.registry.put(_NOTE, _DONE)
+        self.registry.put(_MARKER, _DONE)
         log.info("recovered from the bucket", extra={"partitions": len(partitions)})
 
 
 def begin(
     registry: Registry, directories: Sequence[LogDirectory], url: str | None, *, asked_for: bool
 ) -> Recovery | None:
-    """The recovery that this start has to do, before anything is loaded or made; None: none. Noted for the next start.
+    """Start or resume a recovery, and record it in the registry. Return None if none is requested or unfinished.
 
-    *url* is that of the bucket. Raises StartRefused without one, and where a recovery is asked for and something is
-    here already.
+    Call this before any partition is loaded or created. Raise StartRefused if there is no bucket *url*, or if a
+    recovery is requested although local data exists.
     """
-    noted = registry.get(_NOTE) == _UNDER_WAY
-    if not asked_for and not noted:
+    unfinished = registry.get(_MARKER) == _IN_PROGRESS
+    if not asked_for and not unfinished:
         return None
     if url is None:
-        raise StartRefused("a recovery has begun here, and nothing is served before it is through: start with --remote")
-    if not noted:
-        _refuse_data(registry, directories)
-        registry.put(_NOTE, _UNDER_WAY)
-    log.warning("going on with a recovery from the bucket" if noted else "recovering from the bucket")
+        raise StartRefused("an unfinished recovery must complete before clients are served: start with --remote")
+    if not unfinished:
+        _require_empty(registry, directories)
+        registry.put(_MARKER, _IN_PROGRESS)
+    log.warning("resuming the recovery from the bucket" if unfinished else "recovering from the bucket")
     return Recovery(registry)
 
 
-def _refuse_data(registry: Registry, directories: Iterable[LogDirectory]) -> None:
+def _require_empty(registry: Registry, directories: Iterable[LogDirectory]) -> None:
     for directory in directories:
         if directory.logs or directory.read_only:
             raise StartRefused(
-                f"{directory.path} holds partitions: --recover is for an empty data directory, when all others of this"
-                " archive are lost; start without it (one disk of several is lost: --lost DIR)"
+                f"{directory.path} holds partitions: --recover needs an empty data directory and is for the loss of "
+                "all data directories; start without it (if one disk of several is lost, use --lost DIR)"
             )
     if topics := registry.topics():
         raise StartRefused(
-            f"the state directory knows topics, {topics[0].name} among them: --recover is for when it is lost, too;"
-            " when only the disks are, start with --lost DIR, their former path"
+            f"the state directory has topics, such as {topics[0].name}: --recover needs an empty one; if only the "
+            "disks are lost, start with --lost DIR for each former data directory"
         )
 
 
-def _rows(topics: Iterable[TopicState]) -> list[TopicRow]:
-    """The living ones. One without a topic file counts as adopted, so that no retention applies to it."""
+def _live_topics(topics: Iterable[TopicState]) -> list[TopicRow]:
+    """Return the topics that are not deleted. One without a topic file counts as adopted, so it has no retention."""
     return [
         TopicRow(
             id=topic.topic_id,

@@ -8,6 +8,7 @@ import json
 import logging
 import os
 from collections.abc import Mapping
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -43,7 +44,7 @@ class StoredRemote:
     """Those that came from the environment."""
 
     def apply(self, remote: Remote) -> Remote:
-        """*remote* with the stored settings as defaults, unless it names another bucket.
+        """Return *remote* with the stored settings as defaults, unless it names another bucket.
 
         Precedence: configuration, stored configuration, environment, stored environment.
         """
@@ -61,18 +62,15 @@ class StoredRemote:
 
 
 def with_stored_remote(settings: Settings) -> Settings:
-    """*settings* with the state directory's URL and connection settings as defaults. Writes nothing.
+    """Return *settings* with the state directory's URL and connection settings as defaults. Nothing is written.
 
-    Raises StartRefused if the registry is damaged or locked, OSError.
+    Raise StartRefused if the registry is corrupt or locked, or OSError.
     """
     path = settings.state_dir / REGISTRY
     if not path.exists():
         return settings
-    registry = Registry.open(path)
-    try:
+    with closing(Registry.open(path)) as registry:
         url, connection = state.stored_remote(registry), json.loads(registry.get(_CONNECTION) or "{}")
-    finally:
-        registry.close()
     if url is None:
         return settings
     if connection.get("url") != url:  # an older version has recorded another URL since
@@ -102,7 +100,7 @@ def check_remote(registry: Registry, settings: Settings) -> None:
 
 
 def is_bound(registry: Registry, settings: Settings) -> bool:
-    """Whether the recorded bucket may ever have been claimed. A missing or damaged catalog counts as yes."""
+    """Whether the recorded bucket may ever have been claimed. A missing or corrupt catalog counts as yes."""
     if settings.mode == ARCHIVE_MODE or state.archive_id(registry) is not None:
         return True
     if registry.get(_CLAIMED) == state.stored_remote(registry):
@@ -135,7 +133,7 @@ def store_remote(registry: Registry, remote: Remote) -> None:
 
 
 def _put(registry: Registry, key: str, value: str) -> None:
-    """Skips an unchanged value, so that a restart needs no free disk space."""
+    """Skip an unchanged value, so that a restart needs no free disk space."""
     if registry.get(key) != value:
         registry.put(key, value)
 
@@ -145,14 +143,12 @@ def _from_environment(name: str) -> str | None:
 
 
 def _catalog_has(path: Path, key: str) -> bool | None:
-    """None if the catalog is missing or damaged."""
+    """Whether the catalog has *key*, or None if the catalog is missing or corrupt."""
     if not path.exists():
         return None
     try:
         catalog = Catalog.open(path)
     except DatabaseDamaged:
         return None
-    try:
+    with closing(catalog):
         return catalog.get(key) is not None
-    finally:
-        catalog.close()

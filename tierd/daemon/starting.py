@@ -1,4 +1,4 @@
-"""What a start says of itself before it is ready: STATUS lines for systemd, log lines for people."""
+"""Reports startup progress as systemd STATUS lines and log lines, and extends systemd's start timeout."""
 
 import asyncio
 import logging
@@ -13,66 +13,69 @@ from tierd.web.notify import Notifier
 
 log = logging.getLogger(__name__)
 
-FIRST_LOOK_S = 0.1
-LOOK_S = 1.0
-SAY_EVERY_S = 10.0
-"""Between two log lines; the first comes when a start has taken so long."""
+FIRST_POLL_S = 0.1
+POLL_S = 1.0
+LOG_INTERVAL_S = 10.0
+"""The minimum time between log lines, and before the first one."""
 EXTEND_MS = 90_000
-"""Asked for whenever there was progress; as long as the unit's TimeoutStartSec."""
+"""The extension requested after any progress. It equals TimeoutStartSec of the unit."""
 
 
 class Starting:
-    """Told by the threads that open logs, and of what comes behind that; looked at by the loop."""
+    """Collects progress from the threads that open logs and from later startup phases. The event loop polls it."""
 
     def __init__(self, notifier: Notifier) -> None:
         self._notifier = notifier
         self._lock = threading.Lock()
         self._latest: dict[Path, Progress] = {}
         self._stopped = False
-        self._now: Callable[[], str] = self._opening
+        self._describe: Callable[[], str] = self._describe_log_loading
 
     def goes_on_with(self, text: Callable[[], str]) -> None:
-        """The logs are open. From now on *text* says how far it is: another one than before while it goes on."""
-        self._now = text
+        """Switch to the next phase. *text* describes it, and must return a different string whenever it progresses."""
+        self._describe = text
 
     def told(self, progress: Progress) -> None:
-        """Any thread. Raises OpeningStopped after `stop`."""
+        """Record the progress of a data directory, from any thread. Raise OpeningStopped after `stop`."""
         if self._stopped:
-            raise OpeningStopped("the start was stopped while logs were opened")
+            raise OpeningStopped("startup was interrupted while opening logs")
         with self._lock:
             self._latest[progress.directory] = progress
 
     def stop(self) -> None:
-        """No log is to be opened any more."""
+        """Make the threads stop opening logs."""
         self._stopped = True
 
     def text(self) -> str:
-        """One line for people; empty before there is anything to say."""
-        return self._now()
+        """Return a one-line description of the progress, which is empty at first."""
+        return self._describe()
 
-    def _opening(self) -> str:
+    def _describe_log_loading(self) -> str:
         with self._lock:
             latest = list(self._latest.values())
         if not latest:
             return ""
-        logs, logs_left = sum(one.logs for one in latest), sum(one.logs_left for one in latest)
-        segments, left_bytes = sum(one.segments_left for one in latest), sum(one.bytes_left for one in latest)
+        logs, logs_left = sum(report.logs for report in latest), sum(report.logs_left for report in latest)
+        segments, left_bytes = (
+            sum(report.segments_left for report in latest),
+            sum(report.bytes_left for report in latest),
+        )
         text = f"opening logs: {logs - logs_left} of {logs} done"
         if segments:
-            text += f", {segments} segments and {left_bytes / MIB:.0f} MiB left to read again"
+            text += f", {segments} segments and {left_bytes / MIB:.0f} MiB left to recover"
         return text
 
-    async def follow(self, opening: "asyncio.Future[Any]") -> None:
-        """Until *opening*, a part of the start, is done: say how far it is, ask for more time while it goes on."""
-        said, quiet_s, look_s = "", 0.0, FIRST_LOOK_S
-        while not opening.done():
-            await asyncio.wait({opening}, timeout=look_s)
-            text, quiet_s, look_s = self.text(), quiet_s + look_s, LOOK_S
-            if opening.done() or text == said:
+    async def follow(self, phase: "asyncio.Future[Any]") -> None:
+        """Report progress and extend the start timeout until *phase* is done."""
+        reported, quiet_s, poll_s = "", 0.0, FIRST_POLL_S
+        while not phase.done():
+            await asyncio.wait({phase}, timeout=poll_s)
+            text, quiet_s, poll_s = self.text(), quiet_s + poll_s, POLL_S
+            if phase.done() or text == reported:
                 continue
-            said = text
+            reported = text
             self._notifier.status(text)
             self._notifier.extend_timeout(EXTEND_MS)
-            if quiet_s >= SAY_EVERY_S:
+            if quiet_s >= LOG_INTERVAL_S:
                 log.info(text)
                 quiet_s = 0.0

@@ -18,9 +18,9 @@ _MODE, _KNOWN_DIRECTORIES = "mode", "directory.ids"
 
 
 def holder(registry: Registry, directories: Sequence[LogDirectory]) -> tuple[Uuid, int]:
-    """(directory.id, inode) by which the bucket knows this tierd: those of its first data directory, for good.
+    """Return the (directory.id, inode) that identify this instance in claims. They stay those of its first directory.
 
-    The inode is that of the moment while the directory is in use, so that a copy of it is another holder.
+    While that directory is in use, its current inode is returned, so that a copy of it is a different holder.
     """
     stored = json.loads(registry.get(_HOLDER) or "null")
     known = str(directories[0].directory_id) if stored is None else stored["directory_id"]
@@ -33,13 +33,14 @@ def holder(registry: Registry, directories: Sequence[LogDirectory]) -> tuple[Uui
 
 
 def check_mode(registry: Registry, mode: str, state_dir: Path) -> None:
-    """StartRefused when the state directory belongs to a tierd of the other mode; noted at the first start."""
+    """Record the mode at the first startup. Afterwards, raise StartRefused if the mode differs."""
     known = registry.get(_MODE) or (OWN if registry.get(_KNOWN_DIRECTORIES) else None)
     if known is None:
         registry.put(_MODE, mode)
     elif known != mode:
-        why = f"belongs to a tierd of mode {known}, this start is of mode {mode}: give another --state"
-        raise StartRefused(f"{state_dir} {why}")
+        raise StartRefused(
+            f"{state_dir} was used in {known} mode and cannot be used in {mode} mode: pass another --state"
+        )
 
 
 def remember_remote(registry: Registry, url: str | None) -> None:
@@ -49,26 +50,26 @@ def remember_remote(registry: Registry, url: str | None) -> None:
 
 
 def last_epoch(registry: Registry) -> int | None:
-    """Of the last run that this registry was part of: what the bucket has of a later one is newer."""
+    """Return the epoch of the last run that used this registry. Bucket metadata of a later epoch is newer."""
     known = registry.get(_EPOCH)
     return None if known is None else int(known)
 
 
 def remember_epoch(registry: Registry, epoch: int) -> None:
-    """Before a client can change anything in this run."""
+    """Record the epoch. Call this before clients can change anything."""
     registry.put(_EPOCH, str(epoch))
 
 
 def archive_id(registry: Registry) -> Uuid | None:
-    """Of the archive in its bucket; None before that has answered for the first time."""
+    """Return the archive id, or None if the bucket has never responded."""
     known = registry.get(_ARCHIVE)
     return None if known is None else Uuid.parse(known)
 
 
-def remember_archive(registry: Registry, found: Uuid | None) -> None:
-    """An empty directory where the bucket's file system is not mounted must not be taken for a new bucket."""
-    if found is not None and registry.get(_ARCHIVE) != str(found):
-        registry.put(_ARCHIVE, str(found))
+def remember_archive(registry: Registry, bucket_archive_id: Uuid | None) -> None:
+    """Record the archive id, so that the empty mount point of a file bucket is not mistaken for a new bucket."""
+    if bucket_archive_id is not None and registry.get(_ARCHIVE) != str(bucket_archive_id):
+        registry.put(_ARCHIVE, str(bucket_archive_id))
 
 
 def stored_remote(registry: Registry) -> str | None:

@@ -1,12 +1,13 @@
-"""Topic ids of partition directories whose `partition.metadata` is gone: whoever may know is asked, the nearest first.
+"""Finds the topic id of a partition directory whose `partition.metadata` is missing.
 
-The registry, the other partitions of the topic, the catalog, the bucket. A name that two living topics have had stands
-for neither: a wrong id would join a log with somebody else's segments.
+The sources are tried in this order: the registry, the topic's other partitions, the catalog, the bucket. If two live
+topics have had the name, no id is chosen, because a wrong id would join the log to another topic's segments.
 """
 
 import logging
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing
 from pathlib import Path
 
 from tierd.base.clock import Clock
@@ -25,14 +26,14 @@ from tierd.tiering.catalog import Catalog
 log = logging.getLogger(__name__)
 
 Source = Callable[[str], Iterable[Uuid]]
-"""The ids of living topics of a name. Raises TierdError, OSError when it cannot say."""
+"""Returns the ids of the live topics with a name. Raises TierdError or OSError if the source is unavailable."""
 
 
 class TopicIds:
-    """What `LogDirectory.load` asks; in any thread."""
+    """The `topic_id_for` callback of `LogDirectory.load`. It caches its results and is thread-safe."""
 
     def __init__(self, sources: Sequence[tuple[str, Source]]) -> None:
-        """*sources* with their names, for the log."""
+        """Each source has a name, which is used in log lines."""
         self._sources = sources
         self._lock = threading.Lock()
         self._known: dict[str, Uuid | None] = {}
@@ -46,26 +47,26 @@ class TopicIds:
     def _find(self, topic: str) -> Uuid | None:
         for name, source in self._sources:
             try:
-                found = set(source(topic))
+                ids = set(source(topic))
             except (TierdError, OSError) as error:
-                log.warning("no topic id", extra={"topic": topic, "asked": name, "why": str(error)})
+                log.warning("cannot look up the topic id", extra={"topic": topic, "asked": name, "why": str(error)})
                 continue
-            if len(found) == 1:
-                topic_id = found.pop()
+            if len(ids) == 1:
+                topic_id = ids.pop()
                 log.info("topic id found", extra={"topic": topic, "topic_id": str(topic_id), "asked": name})
                 return topic_id
-            if found:
-                log.error("several topic ids", extra={"topic": topic, "asked": name, "ids": sorted(map(str, found))})
+            if ids:
+                log.error("ambiguous topic id", extra={"topic": topic, "asked": name, "ids": sorted(map(str, ids))})
                 return None
         return None
 
 
 def of_neighbours(data_dirs: Iterable[Path]) -> Source:
-    """The ids in the directories of the topic's other partitions."""
+    """Return a source that reads the directories of the topic's other partitions."""
     dirs = tuple(data_dirs)
 
     def ids(topic: str) -> Iterator[Uuid]:
-        for directory in (one for path in dirs for one in sorted(path.iterdir()) if one.is_dir()):
+        for directory in (entry for path in dirs for entry in sorted(path.iterdir()) if entry.is_dir()):
             partition = parse_partition_directory(directory.name)
             if partition is not None and partition.topic == topic:
                 topic_id = topic_id_of(directory)
@@ -81,32 +82,29 @@ def of_catalog(path: Path) -> Source:
     def ids(topic: str) -> list[Uuid]:
         if not path.exists():
             return []
-        catalog = Catalog.open(path)
-        try:
-            living = [one for one in catalog.topics() if one.topic == topic and one.deleted_ms is None]
-            return [] if any(one.adopted for one in living) else [one.topic_id for one in living]
-        finally:
-            catalog.close()
+        with closing(Catalog.open(path)) as catalog:
+            live = [row for row in catalog.topics() if row.topic == topic and row.deleted_ms is None]
+            return [] if any(row.adopted for row in live) else [row.topic_id for row in live]
 
     return ids
 
 
 def of_bucket(remote: Remote, disk: Disk, clock: Clock) -> Source:
-    """By its topic files. Waits as long as requests to the bucket may take."""
+    """Return a source that reads the bucket's topic files. It blocks for up to the bucket's request timeouts."""
 
     def ids(topic: str) -> list[Uuid]:
         if remote.url is None:
             return []
         bucket = open_store(remote.url, remote, disk=disk, clock=clock)
         try:
-            return list(_living(bucket, topic))
+            return list(_live_topic_ids(bucket, topic))
         finally:
             bucket.store.close()
 
     return ids
 
 
-def _living(bucket: Bucket, topic: str) -> Iterator[Uuid]:
+def _live_topic_ids(bucket: Bucket, topic: str) -> Iterator[Uuid]:
     """An id that tierd assigned is never taken by name alone: `tierd assign-ids` compares the records first."""
     if read_topic_ids(bucket.store, bucket.keys, topic)[0].histories:
         return

@@ -1,4 +1,4 @@
-"""What the control socket does for `tierd users`."""
+"""Control socket handlers for `tierd users`."""
 
 import base64
 from collections.abc import Collection, Mapping
@@ -10,34 +10,36 @@ from tierd.web.control import Handler, Outcome, Progress, Request
 
 
 class UserVerbs:
-    """Loop thread only."""
+    """Event loop thread only."""
 
     def __init__(self, users: Users, audit: Audit | None) -> None:
         self._users = users
         self._audit = audit
 
     def handlers(self) -> dict[str, Handler]:
-        return {"users": self._all, "change users": self._change}
+        return {"users": self._list, "change users": self._change}
 
-    async def _all(self, request: Request, progress: Progress) -> Outcome:
-        there = await self._users.all()
-        return Outcome([[user, int(mechanism), one.iterations] for (user, mechanism), one in sorted(there.items())])
+    async def _list(self, request: Request, progress: Progress) -> Outcome:
+        credentials = sorted((await self._users.all()).items())
+        return Outcome([[user, int(mechanism), stored.iterations] for (user, mechanism), stored in credentials])
 
     async def _change(self, request: Request, progress: Progress) -> Outcome:
-        kept = {
+        updated = {
             (user, Mechanism(mechanism)): Credential(
                 base64.b64decode(salt), iterations, base64.b64decode(stored), base64.b64decode(server)
             )
             for user, mechanism, iterations, salt, stored, server in request["kept"]
         }
-        dropped = [(user, Mechanism(mechanism)) for user, mechanism in request["dropped"]]
+        removed = [(user, Mechanism(mechanism)) for user, mechanism in request["dropped"]]
         if self._audit is None:
-            await self._users.change(kept, dropped)
+            await self._users.change(updated, removed)
         else:
-            await self._audit.whole(self._told(self._audit, kept, dropped))
+            await self._audit.whole(self._change_and_audit(self._audit, updated, removed))
         return Outcome(None)
 
-    async def _told(self, audit: Audit, kept: Mapping[Key, Credential], dropped: Collection[Key]) -> None:
-        await self._users.change(kept, dropped)
-        for user in sorted({user for user, _ in [*kept, *dropped]}):
+    async def _change_and_audit(
+        self, audit: Audit, updated: Mapping[Key, Credential], removed: Collection[Key]
+    ) -> None:
+        await self._users.change(updated, removed)
+        for user in sorted({user for user, _ in [*updated, *removed]}):
             audit.by_hand("alter user", {"user": user})

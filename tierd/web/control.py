@@ -1,7 +1,7 @@
-"""Serves `<state>/control.sock`: one JSON request a connection, answered by JSON lines.
+"""Server of the control socket, `<state>/control.sock`. Each connection carries one JSON request.
 
-Request: `{"do": NAME, ...}`. Answer: any number of `{"progress": {...}}`, then one `{"result": ..., "exit": N}` or
-`{"error": "...", "exit": N}`. The socket is for the owner of the state directory only.
+The request is `{"do": NAME, ...}`. The response is a series of JSON lines: any number of `{"progress": {...}}`, then
+one `{"result": ..., "exit": N}` or `{"error": "...", "exit": N}`. Only the owner of the state directory may connect.
 """
 
 import asyncio
@@ -21,9 +21,9 @@ from tierd.ipc.address import address_of
 
 log = logging.getLogger(__name__)
 
-REQUEST_BYTES = 64 * 1024
-_UNREAD_BYTES = 256 * 1024
-"""Progress is dropped above this: a client that does not read must not cost memory."""
+MAX_REQUEST_BYTES = 64 * 1024
+_MAX_BUFFERED_BYTES = 256 * 1024
+"""Progress messages are dropped above this buffer size, so that a client that does not read cannot use up memory."""
 
 Request = Mapping[str, Any]
 Progress = Callable[[Mapping[str, object]], None]
@@ -31,54 +31,56 @@ Progress = Callable[[Mapping[str, object]], None]
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """What a request comes to: a JSON value, and the verb's exit code."""
+    """The result of a request: a JSON value and the command's exit code."""
 
     result: object
     exit: int = Exit.DONE
 
 
 Handler = Callable[[Request, Progress], Awaitable[Outcome]]
-"""Cancelled when the client goes away. A TierdError becomes the answer, with its exit code."""
+"""A handler is cancelled when the client disconnects. A TierdError is sent as an error response with its exit code."""
 
 
 class ControlServer:
-    """Loop thread only. `start` replaces a dead daemon's socket: the caller holds the state directory's lock."""
+    """Event loop thread only. `start` replaces a stale socket, so the caller must hold the state directory's lock."""
 
     def __init__(self, path: Path, handlers: Mapping[str, Handler]) -> None:
         self._path = path
         self._handlers = handlers
         self._server: asyncio.Server | None = None
-        self._open: set[asyncio.StreamWriter] = set()
+        self._connections: set[asyncio.StreamWriter] = set()
 
     async def start(self) -> None:
-        self._path.unlink(missing_ok=True)  # no durable file: no Disk
-        self._server = await asyncio.start_unix_server(self._serve, sock=_bind(self._path), limit=REQUEST_BYTES)
+        self._path.unlink(missing_ok=True)  # the socket need not be durable, so this bypasses Disk
+        self._server = await asyncio.start_unix_server(self._serve, sock=_bind(self._path), limit=MAX_REQUEST_BYTES)
 
     async def stop(self) -> None:
-        """Close the socket and every connection; requests under way are cancelled."""
+        """Close the socket and every connection, cancelling the requests in progress."""
         if self._server is None:
             return
         self._server.close()
-        for writer in self._open:
+        for writer in self._connections:
             writer.transport.abort()
         await self._server.wait_closed()
         self._server = None
         self._path.unlink(missing_ok=True)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._open.add(writer)
+        self._connections.add(writer)
         try:
-            answer = await self._answer(reader, writer)
-            if answer is not None:
-                _write(writer, answer)
+            response = await self._handle_request(reader, writer)
+            if response is not None:
+                _write(writer, response)
                 await writer.drain()
         except ConnectionError:
-            log.debug("control client went away")
+            log.debug("control client disconnected")
         finally:
-            self._open.discard(writer)
+            self._connections.discard(writer)
             writer.close()
 
-    async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> dict[str, object] | None:
+    async def _handle_request(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> dict[str, object] | None:
         try:
             line = await reader.readuntil(b"\n")
             request = json.loads(line)
@@ -86,21 +88,21 @@ class ControlServer:
         except asyncio.IncompleteReadError:
             return None
         except (asyncio.LimitOverrunError, ValueError, KeyError, TypeError):
-            return _error("not a request that this tierd knows: are both of one version?", Exit.USAGE)
+            return _error("unknown request: check that the command and the daemon have the same version", Exit.USAGE)
 
-        def progress(facts: Mapping[str, object]) -> None:
-            if writer.transport.get_write_buffer_size() < _UNREAD_BYTES:
-                _write(writer, {"progress": facts})
+        def progress(fields: Mapping[str, object]) -> None:
+            if writer.transport.get_write_buffer_size() < _MAX_BUFFERED_BYTES:
+                _write(writer, {"progress": fields})
 
-        return await _run(handler(request, progress), reader)
+        return await _run_handler(handler(request, progress), reader)
 
 
-async def _run(work: Awaitable[Outcome], reader: asyncio.StreamReader) -> dict[str, object] | None:
-    """Do the work unless the client closes first; None then."""
+async def _run_handler(work: Awaitable[Outcome], reader: asyncio.StreamReader) -> dict[str, object] | None:
+    """Run the handler and return its response, or None if the client disconnects first."""
     task = asyncio.ensure_future(work)
-    gone = asyncio.ensure_future(reader.read(1))
+    disconnected = asyncio.ensure_future(reader.read(1))
     try:
-        await asyncio.wait({task, gone}, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait({task, disconnected}, return_when=asyncio.FIRST_COMPLETED)
         if not task.done():
             return None
         try:
@@ -109,22 +111,21 @@ async def _run(work: Awaitable[Outcome], reader: asyncio.StreamReader) -> dict[s
             return _error(str(error), exit_of(error))
         return {"result": outcome.result, "exit": int(outcome.exit)}
     finally:
-        for one in (task, gone):
-            one.cancel()
+        for future in (task, disconnected):
+            future.cancel()
             with contextlib.suppress(asyncio.CancelledError, TierdError, OSError):
-                await one
+                await future
 
 
 def _error(text: str, code: Exit) -> dict[str, object]:
     return {"error": text, "exit": int(code)}
 
 
-def _write(writer: asyncio.StreamWriter, answer: Mapping[str, object]) -> None:
-    writer.write(json.dumps(answer, separators=(",", ":")).encode() + b"\n")
+def _write(writer: asyncio.StreamWriter, message: Mapping[str, object]) -> None:
+    writer.write(json.dumps(message, separators=(",", ":")).encode() + b"\n")
 
 
 def _bind(path: Path) -> socket.socket:
-    """A listening socket at *path*."""
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         with address_of(path) as address:

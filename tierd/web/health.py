@@ -1,4 +1,4 @@
-"""Answers GET /health and /metrics over HTTP; in the broker process, so that they are there when the tierer is not."""
+"""HTTP server for /health and /metrics. It runs in the broker process, so it works while the tierer is down."""
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
@@ -12,18 +12,18 @@ from tierd.web.metrics import Sample, render
 class HealthState(StrEnum):
     OK = "ok"
     DEGRADED = "degraded"
-    """Clients are served, but something needs a look: the bucket is away, the tierer restarts."""
+    """Clients are served, but something needs attention, such as an unreachable bucket or a restarting tierer."""
     FAILING = "failing"
-    """Produce is refused (claim lost, disk full) or tierd is stopping; answered with status 503."""
+    """Produce is rejected (fenced, disk full) or tierd is shutting down. The HTTP status is 503."""
 
 
 @dataclass(frozen=True, slots=True)
 class Health:
     state: HealthState
     reasons: tuple[str, ...] = ()
-    """Why it is not ok, one sentence each."""
+    """Why the state is not ok, one sentence per cause."""
     facts: Mapping[str, object] = field(default_factory=dict)
-    """JSON values beside it: version, epoch, claim."""
+    """Further fields of the JSON response: version, epoch and claim."""
 
 
 HealthSource = Callable[[], Health]
@@ -31,7 +31,7 @@ SampleSource = Callable[[], Awaitable[Iterable[Sample]]]
 
 
 class HttpServer:
-    """Loop thread only. Both sources are asked at each request and must be quick."""
+    """Event loop thread only. *health* and *samples* are called for each request and must be fast."""
 
     def __init__(
         self,
@@ -51,10 +51,10 @@ class HttpServer:
         self._runner: web.AppRunner | None = None
 
     async def start(self) -> tuple[str, int]:
-        """Listen; give the real address. OSError when it is taken."""
+        """Start listening and return the bound address. Raise OSError if it is in use."""
         app = web.Application(client_max_size=1024)
-        app.router.add_get("/health", self._answer_health)
-        app.router.add_get("/metrics", self._answer_metrics)
+        app.router.add_get("/health", self._get_health)
+        app.router.add_get("/metrics", self._get_metrics)
         self._runner = web.AppRunner(app, access_log=None, handle_signals=False, shutdown_timeout=1)
         await self._runner.setup()
         try:
@@ -70,13 +70,13 @@ class HttpServer:
             await self._runner.cleanup()
             self._runner = None
 
-    async def _answer_health(self, _request: web.Request) -> web.Response:
+    async def _get_health(self, _request: web.Request) -> web.Response:
         if self._refresh is not None:
             await self._refresh()
         health = self._health()
         body = {"status": health.state.value, "reasons": list(health.reasons), **health.facts}
         return web.json_response(body, status=503 if health.state is HealthState.FAILING else 200)
 
-    async def _answer_metrics(self, _request: web.Request) -> web.Response:
+    async def _get_metrics(self, _request: web.Request) -> web.Response:
         body = render(await self._samples())
         return web.Response(body=body, headers={"Content-Type": "text/plain; version=0.0.4; charset=utf-8"})

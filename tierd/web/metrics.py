@@ -1,8 +1,9 @@
-"""The daemon's numbers as Prometheus text, made from one snapshot at each scrape.
+"""Prometheus metrics: their definitions, and the rendering of one snapshot per scrape.
 
-`METRICS` is the whole list: docs/metrics.md is generated from it, and a sample that is not in it is refused.
+`METRICS` is the complete list. docs/metrics.md is generated from it, and samples of other metrics are rejected.
 """
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
@@ -20,7 +21,7 @@ class Kind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class MetricRule:
-    """One metric: name (counters without `_total`), kind, labels, meaning with its unit."""
+    """The definition of a metric. Counter names omit the `_total` suffix."""
 
     name: str
     kind: Kind
@@ -29,114 +30,108 @@ class MetricRule:
 
 
 def _duration(stem: str, doc: str, labels: tuple[str, ...] = ()) -> tuple[MetricRule, MetricRule]:
-    """A gauge in seconds and its deprecated counterpart in milliseconds."""
+    """Define a gauge in seconds and its deprecated counterpart in milliseconds."""
     return (
         MetricRule(f"{stem}_seconds", Kind.GAUGE, doc, labels),
         MetricRule(f"{stem}_milliseconds", Kind.GAUGE, f"Deprecated: use `{stem}_seconds`.", labels),
     )
 
 
-_PARTITION = ("topic", "partition")
-_OPERATION = ("topic", "operation")
+_GAUGE, _COUNTER = Kind.GAUGE, Kind.COUNTER
+_PARTITION, _OPERATION, _DIRECTORY = ("topic", "partition"), ("topic", "operation"), ("directory",)
+_CLAIM_DOC = (
+    "1 for the current state of the claim on the bucket: `held`, `pending` (not confirmed yet), `lost` (fenced by "
+    "another instance) or `none` (archive mode and watch mode)."
+)
+_PROBLEMS_DOC = (
+    "Current problems; `tierd status` lists them. `offline`: the partition's data directory is offline. `failed`: the "
+    "log rejects writes until a restart. `waiting`: writes are rejected until the bucket responds. `unreadable`: local "
+    "data cannot be read. `lost`: offsets are permanently lost. `undecided`: offsets are missing locally, and reads "
+    "wait until the bucket is checked. `lost in bucket`: offsets are missing or corrupt in the bucket. `rotten head`: "
+    "the partition's metadata object in the bucket is corrupt and will be rewritten. `refused`: remote reads are "
+    "rejected because the bucket is unresponsive. `uncleanable`: compaction failed. `unidentified`: a partition "
+    "directory has no topic id. `unarchived`: a partition cannot be archived. `failing`: an operation keeps failing."
+)
+_FAILURES_DOC = (
+    "Operations that keep failing; see `tierd status`. `archive` counts partitions that cannot be archived, "
+    "`refused_delete` deletes that the server declined (normal under Object Lock), and `head`, `*_file` and "
+    "`node_report` writes of metadata objects."
+)
 
 METRICS: tuple[MetricRule, ...] = (
-    MetricRule("tierd_up", Kind.GAUGE, "1 while the broker process answers."),
-    MetricRule("tierd_build_info", Kind.GAUGE, "Always 1; the version is in the label.", ("version",)),
-    MetricRule("tierd_owner_epoch", Kind.GAUGE, "Leader epoch of this run."),
-    MetricRule("tierd_claim", Kind.GAUGE, "1 for the state that the claim on the bucket is in.", ("state",)),
-    MetricRule("tierd_tierer_up", Kind.GAUGE, "1 while the tierer process runs and answers. Absent without a bucket."),
+    MetricRule("tierd_up", _GAUGE, "1 while the broker process responds."),
+    MetricRule("tierd_build_info", _GAUGE, "Always 1; the version is in the label.", ("version",)),
+    MetricRule("tierd_owner_epoch", _GAUGE, "Current leader epoch, which increases at each startup."),
+    MetricRule("tierd_claim", _GAUGE, _CLAIM_DOC, ("state",)),
+    MetricRule("tierd_tierer_up", _GAUGE, "1 while the tierer process is responsive. Absent without a bucket."),
     *_duration("tierd_tierer_silent", "How long the tierer has been unresponsive."),
     *_duration("tierd_bucket_silent", "How long all requests to the bucket have been failing or unanswered."),
-    MetricRule("tierd_tierer_starts", Kind.COUNTER, "Starts of the tierer process."),
-    MetricRule("tierd_copies_paused", Kind.GAUGE, "1 while `tierd pause` holds all copies."),
-    MetricRule(
-        "tierd_pinned_bytes",
-        Kind.GAUGE,
-        "Beside a Kafka broker: disk space of what it has deleted and the bucket does not have yet.",
-    ),
+    MetricRule("tierd_tierer_starts", _COUNTER, "Starts of the tierer process, including the first."),
+    MetricRule("tierd_copies_paused", _GAUGE, "1 while uploads are paused by `tierd pause`."),
+    MetricRule("tierd_pinned_bytes", _GAUGE, "Watch mode: size of segments deleted by Kafka and kept until uploaded."),
     MetricRule(
         "tierd_bucket_requests",
-        Kind.COUNTER,
-        "Requests to the bucket since the tierer started, retries too. No topic: claims, listings of the whole bucket.",
+        _COUNTER,
+        "Bucket requests since the tierer started, including retries. Claims and bucket-wide listings have no topic.",
         _OPERATION,
     ),
-    MetricRule("tierd_bucket_sent_bytes", Kind.COUNTER, "Bytes of bodies sent with them.", _OPERATION),
-    MetricRule("tierd_bucket_received_bytes", Kind.COUNTER, "Bytes of bodies that came back.", _OPERATION),
-    MetricRule("tierd_connections", Kind.GAUGE, "Open client connections."),
-    MetricRule("tierd_requests", Kind.COUNTER, "Requests, by API name.", ("api",)),
-    MetricRule("tierd_bad_requests", Kind.COUNTER, "Requests that made no sense; their connections were closed."),
-    MetricRule("tierd_tls_handshake_failures", Kind.COUNTER, "TLS handshakes that failed; the log says why."),
+    MetricRule("tierd_bucket_sent_bytes", _COUNTER, "Request body bytes sent to the bucket.", _OPERATION),
+    MetricRule("tierd_bucket_received_bytes", _COUNTER, "Response body bytes received from the bucket.", _OPERATION),
+    MetricRule("tierd_connections", _GAUGE, "Open client connections."),
+    MetricRule("tierd_requests", _COUNTER, "Kafka requests, by API name.", ("api",)),
+    MetricRule("tierd_bad_requests", _COUNTER, "Malformed requests. Their connections were closed."),
+    MetricRule("tierd_tls_handshake_failures", _COUNTER, "Failed TLS handshakes. The log has the reasons."),
     MetricRule(
         "tierd_tls_certificate_expiry_timestamp_seconds",
-        Kind.GAUGE,
-        "Until when the certificate is good that new connections are shown.",
+        _GAUGE,
+        "Unix time at which the certificate for new connections expires.",
         ("listener",),
     ),
-    MetricRule("tierd_authentication_failures", Kind.COUNTER, "SASL authentications that failed; the log says why."),
-    MetricRule(
-        "tierd_expired_sessions", Kind.COUNTER, "Connections closed because their client did not authenticate again."
-    ),
-    MetricRule("tierd_denied", Kind.COUNTER, "Things that clients have asked for and may not do."),
-    MetricRule("tierd_throttled_requests", Kind.COUNTER, "Requests after which a client had to pause for its quota."),
-    MetricRule("tierd_throttle_seconds", Kind.COUNTER, "These pauses together."),
-    MetricRule("tierd_produced_bytes", Kind.COUNTER, "Bytes of batches appended."),
-    MetricRule("tierd_commits", Kind.COUNTER, "Flushes that Produce requests waited for (tierd.acks.durability=disk)."),
-    MetricRule("tierd_committed_requests", Kind.COUNTER, "Appends that such a flush answered."),
-    MetricRule("tierd_cleanings", Kind.COUNTER, "Partitions cleaned by compaction, each time."),
-    MetricRule("tierd_cleaning_failures", Kind.COUNTER, "Cleanings that failed; the log says why."),
-    MetricRule("tierd_cleaned_bytes", Kind.COUNTER, "Bytes of segments that were cleaned."),
-    MetricRule("tierd_kept_bytes", Kind.COUNTER, "Bytes that were left of them."),
-    MetricRule("tierd_fetched_bytes", Kind.COUNTER, "Bytes of batches sent to consumers, by tier.", ("tier",)),
-    MetricRule("tierd_fetch_sessions", Kind.GAUGE, "Incremental fetch sessions of clients."),
-    MetricRule("tierd_fetch_session_partitions", Kind.GAUGE, "Partitions in them."),
-    MetricRule("tierd_fetch_session_evictions", Kind.COUNTER, "Sessions that made room for others."),
-    MetricRule("tierd_remote_read_failures", Kind.COUNTER, "Reads from the bucket that failed."),
-    MetricRule("tierd_disk_free_bytes", Kind.GAUGE, "Free space of a data directory's file system.", ("directory",)),
-    *_duration("tierd_disk_pause", "Throttle delay after each Produce because disk space is low.", ("directory",)),
-    MetricRule("tierd_directory_offline", Kind.GAUGE, "1 for a data directory whose disk has failed.", ("directory",)),
-    MetricRule(
-        "tierd_problems", Kind.GAUGE, "How many things are wrong, by kind; tierd status says what and where.", ("kind",)
-    ),
-    MetricRule(
-        "tierd_archiving_failures",
-        Kind.GAUGE,
-        "Partitions that are not archived (`archive`) and operations that keep failing; see `tierd status`.",
-        ("operation",),
-    ),
-    MetricRule("tierd_moves", Kind.GAUGE, "Partitions on their way to another data directory."),
-    MetricRule("tierd_partitions", Kind.GAUGE, "Partitions served."),
-    MetricRule("tierd_log_start_offset", Kind.GAUGE, "First offset of the log, in whichever tier.", _PARTITION),
-    MetricRule("tierd_local_start_offset", Kind.GAUGE, "First offset on the local disk.", _PARTITION),
-    MetricRule(
-        "tierd_copied_to_offset", Kind.GAUGE, "Offset after the last copied one. Absent: nothing copied.", _PARTITION
-    ),
-    MetricRule("tierd_log_end_offset", Kind.GAUGE, "Offset that the next record gets.", _PARTITION),
-    MetricRule(
-        "tierd_lost_offsets", Kind.GAUGE, "Offsets that recovery found lost in the middle of the log.", _PARTITION
-    ),
-    MetricRule("tierd_local_bytes", Kind.GAUGE, "Bytes of the log on the local disk.", _PARTITION),
-    MetricRule("tierd_remote_bytes", Kind.GAUGE, "Bytes of the log in the bucket. Absent: not known.", _PARTITION),
+    MetricRule("tierd_authentication_failures", _COUNTER, "Failed SASL authentications. The log has the reasons."),
+    MetricRule("tierd_expired_sessions", _COUNTER, "Connections closed because the client did not reauthenticate."),
+    MetricRule("tierd_denied", _COUNTER, "Operations denied by ACLs."),
+    MetricRule("tierd_throttled_requests", _COUNTER, "Requests that were throttled because of a client quota."),
+    MetricRule("tierd_throttle_seconds", _COUNTER, "Total throttle time imposed by client quotas."),
+    MetricRule("tierd_produced_bytes", _COUNTER, "Bytes of record batches appended."),
+    MetricRule("tierd_commits", _COUNTER, "Flushes that Produce requests waited for (tierd.acks.durability=disk)."),
+    MetricRule("tierd_committed_requests", _COUNTER, "Appends acknowledged after a flush that they waited for."),
+    MetricRule("tierd_cleanings", _COUNTER, "Completed compaction runs, each of one partition."),
+    MetricRule("tierd_cleaning_failures", _COUNTER, "Failed compaction runs. The log has the reasons."),
+    MetricRule("tierd_cleaned_bytes", _COUNTER, "Bytes of segments read by compaction."),
+    MetricRule("tierd_kept_bytes", _COUNTER, "Bytes of segments that remained after compaction."),
+    MetricRule("tierd_fetched_bytes", _COUNTER, "Bytes sent to consumers, from `local` or `remote`.", ("tier",)),
+    MetricRule("tierd_fetch_sessions", _GAUGE, "Cached incremental fetch sessions."),
+    MetricRule("tierd_fetch_session_partitions", _GAUGE, "Partitions in all cached fetch sessions."),
+    MetricRule("tierd_fetch_session_evictions", _COUNTER, "Fetch sessions evicted because the cache was full."),
+    MetricRule("tierd_remote_read_failures", _COUNTER, "Failed reads from the bucket."),
+    MetricRule("tierd_disk_free_bytes", _GAUGE, "Free space on a data directory's file system.", _DIRECTORY),
+    *_duration("tierd_disk_pause", "Throttle delay after each Produce because disk space is low.", _DIRECTORY),
+    MetricRule("tierd_directory_offline", _GAUGE, "1 for a data directory whose disk has failed.", _DIRECTORY),
+    MetricRule("tierd_problems", _GAUGE, _PROBLEMS_DOC, ("kind",)),
+    MetricRule("tierd_archiving_failures", _GAUGE, _FAILURES_DOC, ("operation",)),
+    MetricRule("tierd_moves", _GAUGE, "Partitions that are being moved to another data directory."),
+    MetricRule("tierd_partitions", _GAUGE, "Partitions served."),
+    MetricRule("tierd_log_start_offset", _GAUGE, "First offset of the log, in either tier.", _PARTITION),
+    MetricRule("tierd_local_start_offset", _GAUGE, "First offset on local disk.", _PARTITION),
+    MetricRule("tierd_copied_to_offset", _GAUGE, "End offset in the bucket. Absent if nothing is copied.", _PARTITION),
+    MetricRule("tierd_log_end_offset", _GAUGE, "Offset of the next record to be appended.", _PARTITION),
+    MetricRule("tierd_lost_offsets", _GAUGE, "Offsets that recovery found missing inside the log.", _PARTITION),
+    MetricRule("tierd_local_bytes", _GAUGE, "Size of the log on local disk.", _PARTITION),
+    MetricRule("tierd_remote_bytes", _GAUGE, "Size of the log in the bucket. Absent if unknown.", _PARTITION),
     *_duration(
         "tierd_oldest_uncopied",
-        "Age of the oldest data that is only on the local disk. Absent: everything is copied, or nothing is to be.",
+        "Age of the oldest data that is only on local disk. Absent if everything is copied or the topic is not tiered.",
         _PARTITION,
     ),
-    MetricRule(
-        "tierd_dirty_ratio",
-        Kind.GAUGE,
-        "Of the bytes that compaction may clean, the part that it has not cleaned yet. Absent: not compacted.",
-        _PARTITION,
-    ),
-    MetricRule("tierd_dirty_bytes", Kind.GAUGE, "Bytes of that part.", _PARTITION),
+    MetricRule("tierd_dirty_ratio", _GAUGE, "Compacted topics: share of cleanable bytes not yet cleaned.", _PARTITION),
+    MetricRule("tierd_dirty_bytes", _GAUGE, "Compacted topics: cleanable bytes not yet cleaned.", _PARTITION),
     MetricRule(
         "tierd_last_cleaned_timestamp_seconds",
-        Kind.GAUGE,
-        "Unix time of the last cleaning since the start. Absent: none yet.",
+        _GAUGE,
+        "Unix time of the last compaction run. Absent if there was none since startup.",
         _PARTITION,
     ),
-    MetricRule(
-        "tierd_uncleanable", Kind.GAUGE, "1 when the last cleaning of the partition failed, else 0.", _PARTITION
-    ),
+    MetricRule("tierd_uncleanable", _GAUGE, "1 if the partition's last compaction run failed, else 0.", _PARTITION),
 )
 
 _RULES = {rule.name: rule for rule in METRICS}
@@ -144,7 +139,7 @@ _RULES = {rule.name: rule for rule in METRICS}
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """One number at the moment of the scrape. Labels in the order of the rule; a None value is left out."""
+    """One value at scrape time, with label values in the order of its definition. A value of None is omitted."""
 
     name: str
     value: float | None
@@ -152,14 +147,14 @@ class Sample:
 
 
 def render(samples: Iterable[Sample]) -> bytes:
-    """Prometheus text of the samples. KeyError or ValueError for a sample that METRICS does not describe."""
+    """Return the Prometheus text. Raise KeyError or ValueError for a sample that does not match METRICS."""
     registry = CollectorRegistry(auto_describe=False)
     registry.register(_Snapshot(lambda: samples))
     return generate_latest(registry)
 
 
 def partition_samples(row: Mapping[str, object]) -> Iterator[Sample]:
-    """The samples of one row of `tierd status --json`."""
+    """Yield the samples for one partition row of `tierd status --json`."""
     labels = (str(row["topic"]), str(row["partition"]))
     for name, column in (
         ("tierd_log_start_offset", "log_start"),
@@ -191,84 +186,47 @@ def partition_samples(row: Mapping[str, object]) -> Iterator[Sample]:
 
 
 class BrokerNumbers(Protocol):
-    """What the broker counts (tierd/broker/counters.py)."""
+    """The broker's counters, which this package may not import."""
 
-    @property
-    def requests(self) -> Mapping[int, int]:
-        """By API key."""
-
-    @property
-    def bad_requests(self) -> int: ...
-
-    @property
-    def handshakes_failed(self) -> int: ...
-
-    @property
-    def authentications_failed(self) -> int: ...
-
-    @property
-    def sessions_expired(self) -> int: ...
-
-    @property
-    def denied(self) -> int: ...
-
-    @property
-    def throttled(self) -> int: ...
-
-    @property
-    def throttled_ms(self) -> int: ...
-
-    @property
-    def produced_bytes(self) -> int: ...
-
-    @property
-    def commits(self) -> int: ...
-
-    @property
-    def committed_requests(self) -> int: ...
-
-    @property
-    def cleanings(self) -> int: ...
-
-    @property
-    def cleanings_failed(self) -> int: ...
-
-    @property
-    def cleaned_bytes(self) -> int: ...
-
-    @property
-    def kept_bytes(self) -> int: ...
-
-    @property
-    def fetched_bytes(self) -> int: ...
-
-    @property
-    def fetched_remote_bytes(self) -> int: ...
-
-    @property
-    def remote_reads_failed(self) -> int: ...
+    requests: Counter[int]
+    bad_requests: int
+    handshakes_failed: int
+    authentications_failed: int
+    sessions_expired: int
+    denied: int
+    throttled: int
+    throttled_ms: int
+    produced_bytes: int
+    commits: int
+    committed_requests: int
+    cleanings: int
+    cleanings_failed: int
+    cleaned_bytes: int
+    kept_bytes: int
+    fetched_bytes: int
+    fetched_remote_bytes: int
+    remote_reads_failed: int
 
 
-def broker_samples(numbers: BrokerNumbers, api_name: Callable[[int], str]) -> Iterator[Sample]:
-    """The samples of what the broker counts since it started."""
-    yield from (Sample("tierd_requests", count, (api_name(key),)) for key, count in sorted(numbers.requests.items()))
-    yield Sample("tierd_bad_requests", numbers.bad_requests)
-    yield Sample("tierd_tls_handshake_failures", numbers.handshakes_failed)
-    yield Sample("tierd_authentication_failures", numbers.authentications_failed)
-    yield Sample("tierd_expired_sessions", numbers.sessions_expired)
-    yield Sample("tierd_denied", numbers.denied)
-    yield Sample("tierd_throttled_requests", numbers.throttled)
-    yield Sample("tierd_throttle_seconds", numbers.throttled_ms / 1000)
-    yield Sample("tierd_cleanings", numbers.cleanings)
-    yield Sample("tierd_cleaning_failures", numbers.cleanings_failed)
-    yield Sample("tierd_cleaned_bytes", numbers.cleaned_bytes)
-    yield Sample("tierd_kept_bytes", numbers.kept_bytes)
-    yield Sample("tierd_produced_bytes", numbers.produced_bytes)
-    yield Sample("tierd_commits", numbers.commits)
-    yield Sample("tierd_committed_requests", numbers.committed_requests)
-    yield Sample("tierd_fetched_bytes", numbers.fetched_bytes - numbers.fetched_remote_bytes, ("local",))
-    yield Sample("tierd_fetched_bytes", numbers.fetched_remote_bytes, ("remote",))
-    yield Sample("tierd_remote_read_failures", numbers.remote_reads_failed)
+def broker_samples(counters: BrokerNumbers, api_name: Callable[[int], str]) -> Iterator[Sample]:
+    yield from (Sample("tierd_requests", count, (api_name(key),)) for key, count in sorted(counters.requests.items()))
+    yield Sample("tierd_bad_requests", counters.bad_requests)
+    yield Sample("tierd_tls_handshake_failures", counters.handshakes_failed)
+    yield Sample("tierd_authentication_failures", counters.authentications_failed)
+    yield Sample("tierd_expired_sessions", counters.sessions_expired)
+    yield Sample("tierd_denied", counters.denied)
+    yield Sample("tierd_throttled_requests", counters.throttled)
+    yield Sample("tierd_throttle_seconds", counters.throttled_ms / 1000)
+    yield Sample("tierd_cleanings", counters.cleanings)
+    yield Sample("tierd_cleaning_failures", counters.cleanings_failed)
+    yield Sample("tierd_cleaned_bytes", counters.cleaned_bytes)
+    yield Sample("tierd_kept_bytes", counters.kept_bytes)
+    yield Sample("tierd_produced_bytes", counters.produced_bytes)
+    yield Sample("tierd_commits", counters.commits)
+    yield Sample("tierd_committed_requests", counters.committed_requests)
+    yield Sample("tierd_fetched_bytes", counters.fetched_bytes - counters.fetched_remote_bytes, ("local",))
+    yield Sample("tierd_fetched_bytes", counters.fetched_remote_bytes, ("remote",))
+    yield Sample("tierd_remote_read_failures", counters.remote_reads_failed)
 
 
 class _Snapshot(Collector):
@@ -276,17 +234,17 @@ class _Snapshot(Collector):
         self._samples = samples
 
     def collect(self) -> Iterator[Metric]:
-        found: dict[str, CounterMetricFamily | GaugeMetricFamily] = {}
+        families: dict[str, CounterMetricFamily | GaugeMetricFamily] = {}
         for sample in self._samples():
             rule = _RULES[sample.name]
             if len(sample.labels) != len(rule.labels):
                 raise ValueError(f"{sample.name} has the labels {rule.labels}, got {sample.labels}")
             if sample.value is not None:
-                family = found.setdefault(rule.name, _family(rule))
+                family = families.setdefault(rule.name, _family(rule))
                 family.add_metric(sample.labels, sample.value)
-        return iter(found.values())
+        return iter(families.values())
 
 
 def _family(rule: MetricRule) -> CounterMetricFamily | GaugeMetricFamily:
-    make = CounterMetricFamily if rule.kind is Kind.COUNTER else GaugeMetricFamily
-    return make(rule.name, rule.doc, labels=rule.labels)
+    family_type = CounterMetricFamily if rule.kind is Kind.COUNTER else GaugeMetricFamily
+    return family_type(rule.name, rule.doc, labels=rule.labels)

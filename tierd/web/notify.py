@@ -1,4 +1,4 @@
-"""Tells systemd what happens (sd_notify(3)): one datagram per event to $NOTIFY_SOCKET; silent without one."""
+"""systemd notifications (sd_notify(3)): one datagram per event to $NOTIFY_SOCKET, if that is set."""
 
 import os
 import socket
@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 
 class Notifier:
-    """READY, STATUS, WATCHDOG and STOPPING. Never blocks: systemd's queue being full costs a message, no more."""
+    """Sends READY, STATUS, WATCHDOG and STOPPING. It never blocks: a message is dropped if systemd's queue is full."""
 
     def __init__(self, environment: Mapping[str, str] = os.environ) -> None:
         path = environment.get("NOTIFY_SOCKET", "")
@@ -17,7 +17,7 @@ class Notifier:
         watched = environment.get("WATCHDOG_PID", str(os.getpid())) == str(os.getpid())
         limit_us = int(environment.get("WATCHDOG_USEC", "0")) if watched else 0
         self.watchdog_interval_s: float | None = limit_us / 2_000_000 if limit_us else None
-        """How often `watchdog` is to be called by a loop that works; None when nobody listens."""
+        """How often the event loop must call `watchdog`, or None if the watchdog is disabled."""
 
     def ready(self, status: str) -> None:
         self._send(f"READY=1\nSTATUS={status}")
@@ -32,7 +32,7 @@ class Notifier:
         self._send(f"STOPPING=1\nSTATUS={status}")
 
     def extend_timeout(self, by_ms: int) -> None:
-        """A start or stop that makes progress asks for more time."""
+        """Ask for more time for a startup or shutdown that is making progress."""
         self._send(f"EXTEND_TIMEOUT_USEC={by_ms * 1000}")
 
     def close(self) -> None:
@@ -46,4 +46,4 @@ class Notifier:
         try:
             self._socket.sendto(message.encode(), self._address)
         except OSError:
-            return  # a service manager that restarts is no reason for us to stop
+            return  # keep running while the service manager restarts

@@ -13,9 +13,9 @@ from tierd.daemon.standstill import Standstill
 
 PATIENCE_S = 60
 STILL, ON, NO_PROCESSOR = (
-    "the loop stands still: nobody is answered",
-    "the loop goes on",
-    "this process had no processor",
+    "event loop stalled: no requests are being served",
+    "event loop resumed",
+    "the process was not scheduled on a CPU",
 )
 
 

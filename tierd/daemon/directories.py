@@ -144,8 +144,8 @@ class DataDirectories:
         if any(offline.id is None for offline in self.unusable):
             return  # the unusable directory without an id may be the missing one
         raise StartRefused(
-            f"{state_dir} was last used with {self._describe(self._known)}: {self._describe([known_id])} is missing; pass "
-            "every --data, or --lost DIR if it is permanently lost"
+            f"{state_dir} was last used with {self._describe(self._known)}: {self._describe([known_id])} is missing;"
+            " pass every --data, or --lost DIR if it is permanently lost"
         )
 
     def _forget(self, registry: Registry, lost_id: str) -> None:

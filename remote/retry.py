@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TypeVar
 
+from tierd.base.backoff import Backoff
 from tierd.base.clock import Clock
 from tierd.remote.errors import AccessRefused, BucketMissing, RemoteUnavailable, Throttled
 
@@ -24,7 +25,7 @@ class RetryPolicy:
 
     def pause_ms(self, failures: int, *, throttled: bool) -> int:
         """Pause after so many failures (from 1), without the random part."""
-        pause = min(self.first_ms << (failures - 1), self.longest_ms)
+        pause = Backoff(self.first_ms, self.longest_ms).delay_ms(failures)
         return pause * 4 if throttled else pause
 
 

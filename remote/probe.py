@@ -15,13 +15,12 @@ from typing import Any
 
 from tierd.base.clock import Clock, SystemClock
 from tierd.base.errors import RemoteUnavailable, TierdError
-from tierd.remote import crc, s3_put
+from tierd.remote import crc
 from tierd.remote.errors import Damaged, NotFound, PreconditionFailed, RequestRefused
 from tierd.remote.keys import PROBE
-from tierd.remote.s3 import S3Store
+from tierd.remote.s3 import PutRequest, S3Store, S3Upload
 from tierd.remote.s3_checksums import content_md5
 from tierd.remote.s3_features import S3Features, Support
-from tierd.remote.s3_upload import S3Upload
 from tierd.remote.store import ObjectInfo, ObjectStore, Upload
 
 log = logging.getLogger(__name__)
@@ -196,8 +195,8 @@ class _Trial:
         if self.s3 is None:
             info = self.store.put(key, body, crc32c=crc.crc32c(body), **condition)
         else:
-            request = s3_put.PutRequest(key, memoryview(body), crc.crc32c(body), **condition)
-            info = s3_put.send(self.s3, request, features or self.features, confirm_conflict=False)
+            request = PutRequest(key, memoryview(body), crc.crc32c(body), **condition)
+            info = self.s3.send_put(request, features or self.features, confirm_conflict=False)
         self._has_written = True
         return info
 

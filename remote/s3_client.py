@@ -166,9 +166,3 @@ def _take_checksum_mode(params: dict[str, Any], context: dict[str, Any], **_: ob
 def _ask_for_checksum(params: dict[str, Any], context: dict[str, Any], **_: object) -> None:
     if context[_CHECKSUM_MODE] is not None:
         params["headers"]["x-amz-checksum-mode"] = context[_CHECKSUM_MODE]
-
-
-def http_headers(answer: Mapping[str, Any]) -> Mapping[str, str]:
-    """Headers of an answer or of a ClientError's response, names in lower case; empty when there are none."""
-    headers: Mapping[str, str] = answer.get("ResponseMetadata", {}).get("HTTPHeaders", {})
-    return headers

@@ -163,8 +163,7 @@ def lay_wires(sapper: Sapper) -> None:
     from tierd.broker.registry import Registry
     from tierd.remote.file import FileStore
     from tierd.remote.file_upload import FileUpload
-    from tierd.remote.s3 import S3Store
-    from tierd.remote.s3_upload import S3Upload
+    from tierd.remote.s3 import S3Store, S3Upload
     from tierd.storage.disk import PosixDisk, PosixFile
     from tierd.tiering.catalog import Catalog
 

@@ -1,7 +1,7 @@
-"""Access files: who may do what, and how much of it, for a host that goes on without its disks.
+"""Access files: backups of the ACLs and quotas in the bucket, for recovery after the local disks are lost.
 
-A `.zst` of JSON lines (LAYOUT.md): the head, then rules, then limits, then how many rows there were. Each is written
-once; the newest by (epoch, sequence) counts. Nothing that a password could be found out from is in it.
+A file is zstd-compressed JSON lines: a header, the ACLs, the quotas, and a row count (see LAYOUT.md). Files are
+immutable, and the one with the highest (epoch, sequence) is current. They contain nothing derived from passwords.
 """
 
 from collections.abc import Iterator, Sequence
@@ -14,21 +14,21 @@ from tierd.remote.documents import VERSION, NewerFormat
 from tierd.remote.lines import A_LINE, read_lines, write_lines
 
 AclRow = tuple[int, int, str, str, str, int, int]
-"""Kind, pattern, name, principal, host, operation, permission; numbers as on the wire."""
+"""Resource type, pattern type, name, principal, host, operation and permission, with Kafka's numeric codes."""
 QuotaRow = tuple[str, str, float]
-"""Whose, which limit, how much."""
+"""Quota entity, quota key and value."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AccessFile:
-    """All rules and limits at one moment."""
+    """A snapshot of all ACLs and quotas."""
 
     taken_ms: int
-    """Wall clock of the broker."""
+    """The broker's wall clock time of the snapshot."""
     enforced: bool
-    """Whether clients were held to the rules."""
+    """Whether the authorizer was enabled."""
     users: int
-    """How many had a password."""
+    """The number of users that had a password."""
     acls: tuple[AclRow, ...] = ()
     quotas: tuple[QuotaRow, ...] = ()
 
@@ -38,31 +38,31 @@ class AccessFile:
 
 
 def encode_access(file: AccessFile) -> bytes:
-    """Any thread."""
-    return write_lines(_encoded(file))
+    """Thread-safe."""
+    return write_lines(_to_lines(file))
 
 
-def _encoded(file: AccessFile) -> Iterator[object]:
+def _to_lines(file: AccessFile) -> Iterator[object]:
     yield {"version": VERSION, "taken_ms": file.taken_ms, "enforced": file.enforced, "users": file.users}
     tables: tuple[tuple[str, Sequence[object]], ...] = (("acls", file.acls), ("quotas", file.quotas))
     for name, rows in tables:
-        for at in range(0, len(rows), A_LINE):
-            yield {name: rows[at : at + A_LINE]}
+        for start in range(0, len(rows), A_LINE):
+            yield {name: rows[start : start + A_LINE]}
     yield {"rows": len(file.acls) + len(file.quotas)}
 
 
 def parse_access(raw: bytes, where: str) -> AccessFile:
-    """Raises NewerFormat, CorruptFile: also for one that is not whole."""
+    """Raise NewerFormat, or CorruptFile if the file is invalid or truncated."""
     acls, quotas = list[AclRow](), list[QuotaRow]()
     try:
         lines = read_lines(raw, where)
         head = next(lines)
         if head["version"] > VERSION:
-            raise NewerFormat(where, 0, f"format version {head['version']}, this tierd knows {VERSION}")
+            raise NewerFormat(where, 0, f"format version {head['version']} is newer than {VERSION}; upgrade tierd")
         for line in lines:
             if "rows" in line:
                 if line["rows"] != len(acls) + len(quotas) or next(lines, None) is not None:
-                    raise CorruptFile(where, 0, f"{len(acls) + len(quotas)} rows, and it says {line['rows']}")
+                    raise CorruptFile(where, 0, f"found {len(acls) + len(quotas)} rows, expected {line['rows']}")
                 return AccessFile(
                     taken_ms=int(head["taken_ms"]),
                     enforced=bool(head["enforced"]),
@@ -70,12 +70,14 @@ def parse_access(raw: bytes, where: str) -> AccessFile:
                     acls=tuple(acls),
                     quotas=tuple(quotas),
                 )
-            acls += [_acl(*row) for row in line.get("acls", ())]
-            quotas += [(str(whose), str(key), float(value)) for whose, key, value in line.get("quotas", ())]
+            acls += [_parse_acl(*row) for row in line.get("acls", ())]
+            quotas += [(str(entity), str(key), float(value)) for entity, key, value in line.get("quotas", ())]
     except (ValueError, KeyError, TypeError, StopIteration, zstandard.ZstdError) as error:
         raise CorruptFile(where, 0, f"not an access file: {error!r}") from error
-    raise CorruptFile(where, 0, "its last line is missing")
+    raise CorruptFile(where, 0, "the file is truncated: its last line is missing")
 
 
-def _acl(kind: int, pattern: int, name: str, principal: str, host: str, operation: int, permission: int) -> AclRow:
+def _parse_acl(
+    kind: int, pattern: int, name: str, principal: str, host: str, operation: int, permission: int
+) -> AclRow:
     return int(kind), int(pattern), str(name), str(principal), str(host), int(operation), int(permission)

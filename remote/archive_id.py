@@ -1,4 +1,4 @@
-"""The archive id: random, made once per prefix, also kept in the catalog. Two that differ mean the wrong bucket."""
+"""The archive id: a random id per bucket prefix. The catalog stores it too, so a mismatch reveals a wrong bucket."""
 
 from dataclasses import dataclass
 
@@ -16,14 +16,14 @@ class Archive:
     archive_id: Id
     created_ms: int
     kafka_cluster: str | None = None
-    """The id of the Kafka cluster whose brokers are archived there. None: a tierd has, or had, the logs itself."""
+    """In watch mode, the id of the archived Kafka cluster. None if the archive was created in own mode."""
 
 
 ARCHIVE = Document(Archive)
 
 
 def read_archive(store: ObjectStore, keys: Keys) -> Archive | None:
-    """None in a prefix without an archive of tierd's (new, or written by Aiven's plugin)."""
+    """Return None if the prefix has no tierd archive: it is new, or was written by Aiven's plugin."""
     try:
         return ARCHIVE.get(store, keys.archive)[0]
     except NotFound:
@@ -31,7 +31,7 @@ def read_archive(store: ObjectStore, keys: Keys) -> Archive | None:
 
 
 def create_archive(store: ObjectStore, keys: Keys, archive: Archive) -> Archive:
-    """Create it, or give the one that is there (somebody was first)."""
+    """Store *archive* and return it, or return the existing one if another writer created it first."""
     try:
         ARCHIVE.put(store, keys.archive, archive, if_none_match=True)
     except PreconditionFailed:
@@ -40,12 +40,12 @@ def create_archive(store: ObjectStore, keys: Keys, archive: Archive) -> Archive:
 
 
 def check_archive(found: Archive | None, known: Uuid | None, where: str) -> None:
-    """Raises WrongBucket unless what the bucket says and what the state directory knows go together.
+    """Raise WrongBucket if the bucket's archive id is not the one in the state directory.
 
-    *known* is None in a new state directory; an archive that is there is then for the caller to judge.
+    *known* is None for a new state directory. The caller then decides whether to use an existing archive.
     """
     if known is None or (found is not None and found.archive_id == known):
         return
-    there = "no archive" if found is None else f"archive {found.archive_id}"
-    check = "check --remote" if found is not None else "check --remote, and whether what should be there is mounted"
-    raise WrongBucket(f"{where} holds {there}, the state directory belongs to archive {known}: {check}")
+    actual = "no archive" if found is None else f"archive {found.archive_id}"
+    remedy = "check --remote" if found is not None else "check --remote, and that its file system is mounted"
+    raise WrongBucket(f"{where} holds {actual}, but the state directory belongs to archive {known}: {remedy}")

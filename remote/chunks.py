@@ -1,8 +1,8 @@
-"""The chunk index of a manifest: how the stored `.log` object maps to the segment's own bytes (LAYOUT.md).
+"""The chunk index of a manifest, which maps positions in a segment to positions in its `.log` object (see LAYOUT.md).
 
-A segment is cut into chunks of one original size, the last one shorter. `fixed`: each stored chunk but the last has one
-size, too. `variable` (compressed): the stored sizes are a packed list. Without compression and encryption both sides
-are equal and the object is the segment, byte for byte.
+A segment is divided into chunks of equal size, except that the last may be shorter. In a `fixed` index the stored
+chunks also have equal size. A `variable` index, used with compression, lists each stored size. Without compression and
+encryption, the object is identical to the segment file.
 """
 
 import base64
@@ -18,14 +18,14 @@ from tierd.remote.ranges import ByteRange
 
 DEFAULT_CHUNK_BYTES = 4 * 1024 * 1024
 MAX_CHUNKS = 1 << 20
-"""More than 2 GiB in chunks of 2 KiB; a bound on what a hostile manifest makes us unpack."""
+"""Enough for 2 GiB in chunks of 2 KiB. It limits the memory that a malicious manifest can consume."""
 
 _INT = struct.Struct(">i")
 
 
 @dataclass(frozen=True, slots=True)
 class Chunk:
-    """One chunk: bytes [original.start, original.stop) of the segment lie in *stored* of the object."""
+    """A chunk's byte range in the segment (*original*) and in the `.log` object (*stored*)."""
 
     original: ByteRange
     stored: ByteRange
@@ -33,7 +33,7 @@ class Chunk:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FixedChunks:
-    """Without compression. With a single chunk only the final size means anything."""
+    """The chunk index of an uncompressed segment. With a single chunk, only the final size is meaningful."""
 
     original_chunk_bytes: int
     original_file_bytes: int
@@ -46,7 +46,7 @@ class FixedChunks:
 
     @property
     def stored_bytes(self) -> int:
-        """Size of the `.log` object."""
+        """The size of the `.log` object."""
         return max(0, self.count - 1) * self.transformed_chunk_bytes + self.final_transformed_bytes
 
     def chunk(self, number: int) -> Chunk:
@@ -59,12 +59,12 @@ class FixedChunks:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VariableChunks:
-    """With compression: a stored size per chunk."""
+    """The chunk index of a compressed segment."""
 
     original_chunk_bytes: int
     original_file_bytes: int
     stored_ends: tuple[int, ...]
-    """Where each stored chunk ends; the running sum of the sizes."""
+    """The end position of each stored chunk, which is the running sum of the stored sizes."""
 
     @property
     def count(self) -> int:
@@ -90,18 +90,18 @@ ChunkIndex = FixedChunks | VariableChunks
 
 
 def plain_chunks(file_bytes: int, chunk_bytes: int = DEFAULT_CHUNK_BYTES) -> FixedChunks:
-    """The chunk index of a segment that is stored as it is."""
-    whole = max(0, -(-file_bytes // chunk_bytes) - 1) * chunk_bytes
+    """Return the chunk index of a segment that is neither compressed nor encrypted."""
+    full_chunks_bytes = max(0, -(-file_bytes // chunk_bytes) - 1) * chunk_bytes
     return FixedChunks(
         original_chunk_bytes=chunk_bytes,
         original_file_bytes=file_bytes,
         transformed_chunk_bytes=chunk_bytes,
-        final_transformed_bytes=file_bytes - whole,
+        final_transformed_bytes=file_bytes - full_chunks_bytes,
     )
 
 
 def sealed_chunks(file_bytes: int, chunk_bytes: int, more_bytes: int) -> FixedChunks:
-    """The chunk index of a segment that is encrypted and not compressed: each chunk is larger by *more_bytes*."""
+    """Return the chunk index of an encrypted, uncompressed segment. Encryption adds *more_bytes* to each chunk."""
     plain = plain_chunks(file_bytes, chunk_bytes)
     return replace(
         plain,
@@ -117,7 +117,7 @@ def variable_chunks(file_bytes: int, chunk_bytes: int, sizes: tuple[int, ...]) -
 
 
 def chunks_over(index: ChunkIndex, start: int, stop: int) -> list[Chunk]:
-    """The chunks that hold original bytes [start, stop), ascending; cut at the segment's end."""
+    """Return the chunks that contain segment bytes [start, stop), in order. *stop* may be beyond the segment's end."""
     stop = min(stop, index.original_file_bytes)
     if start >= stop:
         return []
@@ -126,10 +126,11 @@ def chunks_over(index: ChunkIndex, start: int, stop: int) -> list[Chunk]:
 
 
 def encode_sizes(sizes: tuple[int, ...]) -> str:
-    """Stored sizes as the manifest's `transformedChunks`: padded base64 of one zstd frame.
+    """Encode stored sizes as the manifest's `transformedChunks`, which is the padded base64 of one zstd frame.
 
-    Inside, big-endian: count i32; one value: that value i32; more: smallest of all but the last i32, width u8, all but
-    the last as (value - smallest) in *width* bytes, the last i32.
+    The content is big-endian and starts with the count (i32). A single size follows as i32. For several sizes, there
+    follow the minimum of all but the last (i32), a width (u8), each size but the last minus that minimum (*width* bytes
+    each), and the last size (i32).
     """
     packed = _INT.pack(len(sizes))
     if len(sizes) == 1:
@@ -144,22 +145,22 @@ def encode_sizes(sizes: tuple[int, ...]) -> str:
 
 
 def decode_sizes(text: str, where: str) -> tuple[int, ...]:
-    """Inverse of `encode_sizes`. Raises CorruptFile; never unpacks more than MAX_CHUNKS sizes."""
+    """Reverse `encode_sizes`. Raise CorruptFile. The decompressed size is limited by MAX_CHUNKS."""
     try:
         frame = base64.b64decode(text, validate=True)
         if not 0 <= zstandard.frame_content_size(frame) <= 4 * MAX_CHUNKS + 16:
-            raise CorruptFile(where, 0, "transformedChunks: not a zstd frame of a sane, stated size")
+            raise CorruptFile(where, 0, "transformedChunks: the zstd frame's content size is missing or too large")
         packed = zstandard.ZstdDecompressor().decompress(frame)
         sizes = _unpack_sizes(packed)
     except (binascii.Error, zstandard.ZstdError, struct.error, ValueError) as error:
         raise CorruptFile(where, 0, f"transformedChunks: {error}") from error
     if any(size < 0 for size in sizes):
-        raise CorruptFile(where, 0, "transformedChunks: a chunk of negative size")
+        raise CorruptFile(where, 0, "transformedChunks: negative chunk size")
     return sizes
 
 
 def _unpack_sizes(packed: bytes) -> tuple[int, ...]:
-    """Raises struct.error or ValueError when the bytes are not exactly one list."""
+    """Raise struct.error or ValueError unless *packed* is exactly one list of sizes."""
     (count,) = _INT.unpack_from(packed, 0)
     if count < 2:
         if count < 0 or len(packed) != 4 + 4 * count:

@@ -1,7 +1,7 @@
-"""CRC-32C: of bytes, of concatenated parts, and as S3's header writes it.
+"""CRC-32C: computation, combination of parts, and the S3 header encoding.
 
-The CRC of a joined object follows from those of its parts and their lengths (the CRC is linear over GF(2)):
-crc(a + b) = crc(a) * x^(8*len(b)) mod P, xor crc(b). Costs about 0.1 ms, whatever the lengths.
+The CRC is linear over GF(2), so that of a concatenation follows from the CRCs and lengths of its parts: crc(a + b) =
+(crc(a) * x^(8*len(b)) mod P) xor crc(b). This takes about 0.1 ms regardless of the lengths.
 """
 
 import base64
@@ -12,36 +12,36 @@ import crc32c as _native
 from typing_extensions import Buffer
 
 POLYNOMIAL = 0x82F63B78
-"""Castagnoli, bits reversed: the lowest power of x is the highest bit."""
+"""The Castagnoli polynomial in reversed bit order: the highest bit is the lowest power of x."""
 _ONE = 1 << 31
 CRC_BYTES = 4
 
 
 def crc32c(data: Buffer, start: int = 0) -> int:
-    """CRC-32C of *data*, going on from *start* (the CRC of the bytes before)."""
+    """Return the CRC-32C of *data*. *start* is the CRC of the preceding bytes."""
     return int(_native.crc32c(data, start))
 
 
 def combine(crc_a: int, crc_b: int, length_b: int) -> int:
-    """CRC-32C of a + b from that of a, that of b and b's length in bytes."""
-    return _times(_x_to_the(8 * length_b), crc_a) ^ crc_b
+    """Return the CRC-32C of a + b, given the CRC of each and the length of b in bytes."""
+    return _multiply(_x_power(8 * length_b), crc_a) ^ crc_b
 
 
 def combine_all(parts: Iterable[tuple[int, int]]) -> int:
-    """CRC-32C of the concatenation of (crc, length) parts in order; 0 when there are none."""
-    whole = 0
+    """Return the CRC-32C of the concatenation of (crc, length) parts, or 0 if there are none."""
+    combined = 0
     for crc, length in parts:
-        whole = combine(whole, crc, length)
-    return whole
+        combined = combine(combined, crc, length)
+    return combined
 
 
 def to_header(crc: int) -> str:
-    """As `x-amz-checksum-crc32c` carries it: base64 of four bytes, big-endian."""
+    """Encode *crc* for the `x-amz-checksum-crc32c` header: base64 of four big-endian bytes."""
     return base64.b64encode(crc.to_bytes(CRC_BYTES, "big")).decode("ascii")
 
 
 def from_header(text: str | None) -> int | None:
-    """The CRC of the whole object; None when absent or composite (`<base64>-<parts>`), which is of no use."""
+    """Decode a full-object CRC. Return None if it is absent, invalid or composite (`<base64>-<parts>`)."""
     if not text or "-" in text:
         return None
     try:
@@ -51,8 +51,8 @@ def from_header(text: str | None) -> int | None:
     return int.from_bytes(raw, "big") if len(raw) == CRC_BYTES else None
 
 
-def _times(a: int, b: int) -> int:
-    """Product of two polynomials modulo P, both in reversed bit order."""
+def _multiply(a: int, b: int) -> int:
+    """Multiply two polynomials modulo P, both in reversed bit order."""
     product = 0
     mask = _ONE
     while mask:
@@ -66,19 +66,19 @@ def _times(a: int, b: int) -> int:
 def _squares() -> list[int]:
     powers = [_ONE >> 1]  # x^1
     for _ in range(63):
-        powers.append(_times(powers[-1], powers[-1]))
+        powers.append(_multiply(powers[-1], powers[-1]))
     return powers
 
 
-_X_TO_2_TO_THE = _squares()
+_X_SQUARES = _squares()
 
 
-def _x_to_the(exponent: int) -> int:
+def _x_power(exponent: int) -> int:
     result = _ONE  # x^0
     bit = 0
     while exponent:
         if exponent & 1:
-            result = _times(_X_TO_2_TO_THE[bit], result)
+            result = _multiply(_X_SQUARES[bit], result)
         exponent >>= 1
         bit += 1
     return result

@@ -1,6 +1,6 @@
-"""tierd's own JSON objects in the bucket: frozen dataclasses with a format version, read strictly.
+"""Versioned JSON documents: the encoding of tierd's metadata objects, which are frozen dataclasses.
 
-A newer version is refused, never guessed at; unknown fields of a known one are tolerated.
+A newer format version is rejected. Unknown fields in a known version are ignored.
 """
 
 import json
@@ -19,18 +19,19 @@ T = TypeVar("T")
 VERSION = 1
 
 OnRotten = Callable[[bytes, str], None]
-"""Told of an object that does not parse, and why; when it returns the object may be written over."""
+"""Called with the bytes of an object that cannot be parsed, and the error. If it returns, the object may be
+replaced."""
 
 
 class NewerFormat(CorruptFile):
-    """Written by a later tierd: upgrade, or use another prefix."""
+    """The object was written by a newer tierd. Upgrade, or use another prefix."""
 
 
 def _read_id(raw: object) -> Uuid:
     if isinstance(raw, Uuid):
         return raw
     if not isinstance(raw, str):
-        raise ValueError("an id is a string")
+        raise ValueError("an id must be a string")
     return Uuid.parse(raw)
 
 
@@ -41,21 +42,21 @@ Id = Annotated[
 
 
 class Document(Generic[T]):
-    """Codec of one kind of document."""
+    """Encodes, parses, reads and writes one type of document."""
 
     def __init__(self, shape: type[T]) -> None:
         self._adapter = TypeAdapter(shape)
 
     def encode(self, value: T) -> bytes:
-        """Compact JSON; the version comes first."""
+        """Return compact JSON with the version as its first field."""
         body = self._adapter.dump_json(value)
         return b'{"version":%d,' % VERSION + body[1:]
 
     def parse(self, raw: bytes, where: str) -> T:
-        """Raises NewerFormat or CorruptFile, naming the field."""
-        version = _version(raw, where)
+        """Raise NewerFormat, or CorruptFile with the name of the invalid field."""
+        version = _parse_version(raw, where)
         if version > VERSION:
-            raise NewerFormat(where, 0, f"format version {version}, this tierd knows {VERSION}")
+            raise NewerFormat(where, 0, f"format version {version} is newer than {VERSION}; upgrade tierd")
         try:
             return self._adapter.validate_json(raw)
         except ValidationError as error:
@@ -71,18 +72,21 @@ class Document(Generic[T]):
         if_none_match: bool = False,
         if_match: str | None = None,
     ) -> ObjectInfo:
-        """Store it; raises PreconditionFailed like `ObjectStore.put`."""
+        """Store *value*. Raise PreconditionFailed like `ObjectStore.put`."""
         raw = self.encode(value)
         return store.put(key, raw, crc32c=crc.crc32c(raw), if_none_match=if_none_match, if_match=if_match)
 
     def get(self, store: ObjectStore, key: str) -> tuple[T, str]:
-        """The document and its ETag. Raises NotFound, CorruptFile, NewerFormat."""
+        """Return the document and its ETag. Raise NotFound, CorruptFile or NewerFormat."""
         info, raw = store.get_with_info(key)
         return self.parse(raw, key), info.etag
 
     def now(self, store: ObjectStore, key: str, on_rotten: OnRotten | None) -> tuple[T | None, str | None]:
-        """The document, and the ETag of what is there, whether that is one or not. One that does not parse is as none
-        once *on_rotten* has returned. Raises NewerFormat, and CorruptFile without *on_rotten*."""
+        """Return the current document and its ETag, or (None, None) if the object does not exist.
+
+        For a corrupt object, call *on_rotten* and return (None, ETag), or raise CorruptFile if *on_rotten* is None.
+        NewerFormat is always raised.
+        """
         try:
             info, raw = store.get_with_info(key)
         except NotFound:
@@ -98,12 +102,12 @@ class Document(Generic[T]):
             return None, info.etag
 
 
-def _version(raw: bytes, where: str) -> int:
+def _parse_version(raw: bytes, where: str) -> int:
     try:
         document = json.loads(raw)
-    except ValueError as error:  # UnicodeDecodeError and JSONDecodeError alike
+    except ValueError as error:  # includes UnicodeDecodeError and JSONDecodeError
         raise CorruptFile(where, 0, f"not JSON: {error}") from error
     version = document.get("version") if isinstance(document, dict) else None
     if type(version) is not int or version < 1:
-        raise CorruptFile(where, 0, "no format version")
+        raise CorruptFile(where, 0, "the format version is missing or invalid")
     return version

@@ -1,7 +1,7 @@
-"""What can go wrong at the bucket: one class per thing the caller does differently.
+"""Errors of remote storage. There is one class for each case that callers handle differently.
 
-Every backend maps its own failures to these once (`s3_errors.py`, `file.py`, `memory.py`). Whatever is a
-RemoteUnavailable may be tried again later; everything else is an answer.
+Every backend maps its own failures to these classes. RemoteUnavailable and its subclasses may be retried later. All
+other errors are final.
 """
 
 from tierd.base.errors import Archived, RemoteUnavailable, StartRefused, TierdError
@@ -26,7 +26,7 @@ __all__ = [
 
 
 class NotFound(TierdError):
-    """No object has this key (or no upload this id)."""
+    """No object has this key, or no multipart upload has this id."""
 
     def __init__(self, key: str, response: str = "") -> None:
         """*response* is the server's error code and message, if there is one."""
@@ -35,7 +35,7 @@ class NotFound(TierdError):
 
 
 class PreconditionFailed(TierdError):
-    """The object is there although it must not be, or its ETag is another: somebody else was first. Read it again."""
+    """A conditional request failed: the object already exists, or its ETag has changed. Read it again."""
 
     def __init__(self, key: str, detail: str) -> None:
         super().__init__(f"{key}: {detail}")
@@ -43,7 +43,7 @@ class PreconditionFailed(TierdError):
 
 
 class RequestRefused(TierdError):
-    """The backend understood the request and will never carry it out as it is; trying again changes nothing."""
+    """The backend rejected the request permanently. A retry would fail in the same way."""
 
     def __init__(self, key: str, code: str, message: str) -> None:
         super().__init__(f"{key}: {code}: {message}")
@@ -53,31 +53,31 @@ class RequestRefused(TierdError):
 
 
 class ObjectArchived(RequestRefused, Archived):
-    """The object is in a storage class that has to be thawed before it can be read."""
+    """The object is in an archive storage class such as Glacier, and must be restored before it can be read."""
 
 
 class Throttled(RemoteUnavailable):
-    """The bucket asks for fewer requests; back off for longer."""
+    """The server is rate limiting requests. Back off for longer than usual."""
 
 
 class AccessRefused(RemoteUnavailable):
-    """Credentials are missing, expired or not allowed this; may heal when they are renewed, so it counts as away."""
+    """The credentials are missing, expired or lack a permission. This is retriable, because they may be renewed."""
 
     at_once = True
-    """False when tries before it may have had an effect."""
+    """Whether the first attempt was refused. If False, an earlier attempt may have taken effect."""
     denied = False
-    """The bucket knows who asks, and does not allow just this: renewed credentials change nothing."""
+    """The credentials are valid but lack the permission, so renewing them does not help."""
 
 
 class BucketMissing(RemoteUnavailable):
-    """The bucket or directory itself is not there; the operator must make it or correct the URL."""
+    """The bucket or its directory does not exist. The operator must create it or correct the URL."""
 
     at_once = True
-    """As with AccessRefused."""
+    """See `AccessRefused.at_once`."""
 
 
 class KeyMissing(RemoteUnavailable):
-    """The key that a segment is encrypted under is not in the key ring; reading heals when it is added."""
+    """The segment's encryption key is not in the key ring. Reads succeed once it is added."""
 
 
 class BucketFull(RemoteUnavailable):
@@ -85,18 +85,18 @@ class BucketFull(RemoteUnavailable):
 
 
 class Damaged(RemoteUnavailable):
-    """Bytes changed on the way (checksum or length differ from what was sent or promised); send or fetch them again."""
+    """The checksum or length of the transferred data is wrong. Upload or download it again."""
 
 
 class ClaimLost(TierdError):
-    """A later epoch has written here: this process must not write to the bucket any more (LAYOUT.md, "One writer")."""
+    """This process is fenced by a later epoch and must stop writing to the bucket (LAYOUT.md, "Claims and fencing")."""
 
 
 class EpochTaken(TierdError):
-    """The epoch is claimed by another run: choose a higher one, or refuse to start when its holder is foreign."""
+    """Another run has claimed the epoch. Try a higher one, or refuse to start if the holder is another instance."""
 
     def __init__(self, epoch: int, detail: str) -> None:
-        super().__init__(f"epoch {epoch} is taken: {detail}")
+        super().__init__(f"epoch {epoch} is already claimed: {detail}")
         self.epoch = epoch
 
 
@@ -112,4 +112,4 @@ class ConditionalWritesRejected(StartRefused):
 
 
 class WrongBucket(StartRefused):
-    """The bucket's archive id is not the one that this state directory knows."""
+    """The bucket's archive id differs from the one in the state directory."""

@@ -1,6 +1,6 @@
-"""What tierd knows of a segment beyond Aiven's manifest: user metadata of its objects, and part of the head's entries.
+"""Segment properties that Aiven's manifest has no fields for. They are stored as S3 user metadata and in the head.
 
-User metadata is a hint: copy tools lose it, and all of it can be found again by reading the segment.
+User metadata is only a hint: copy tools lose it, and it can be recomputed by reading the segment.
 """
 
 from collections.abc import Mapping
@@ -13,21 +13,21 @@ _PREFIX = "tierd-"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SegmentExtras:
-    """Facts of one segment; None where unknown."""
+    """The additional properties of one segment. None means unknown."""
 
     log_crc: int | None = None
     """CRC-32C of the whole `.log` object."""
     indexes_crc: int | None = None
     append_ms: int | None = None
-    """Wall clock of the last append; retention uses the smaller of this and the largest timestamp."""
+    """The wall clock time of the last append. Retention uses the smaller of this and the largest timestamp."""
     largest_timestamp_offset: int | None = None
     """Offset of the first record with the largest timestamp."""
     records: int | None = None
     """Number of records, control records included."""
     epoch: int | None = None
-    """Leader epoch of the owner who copied it."""
+    """The leader epoch of the run that uploaded the segment."""
     incarnation: Uuid | None = None
-    """The owner's run."""
+    """The id of that run."""
 
 
 _NUMBERS = {
@@ -41,7 +41,7 @@ _NUMBERS = {
 
 
 def to_metadata(extras: SegmentExtras) -> dict[str, str]:
-    """User metadata (`x-amz-meta-` comes from the backend); numbers in decimal, what is None left out."""
+    """Return user metadata without the `x-amz-meta-` prefix. Numbers are decimal, and unknown values are omitted."""
     values = {name: getattr(extras, field) for field, name in _NUMBERS.items()}
     metadata = {_PREFIX + name: str(value) for name, value in values.items() if value is not None}
     if extras.incarnation is not None:
@@ -50,17 +50,17 @@ def to_metadata(extras: SegmentExtras) -> dict[str, str]:
 
 
 def from_metadata(metadata: Mapping[str, str] | None) -> SegmentExtras:
-    """Reads what is there and makes sense; the rest stays None."""
-    found = metadata or {}
-    numbers = {field: _number(found.get(_PREFIX + name)) for field, name in _NUMBERS.items()}
-    return SegmentExtras(**numbers, incarnation=_id(found.get(_PREFIX + "incarnation")))
+    """Parse user metadata. Missing and invalid values become None."""
+    values = metadata or {}
+    numbers = {field: _parse_number(values.get(_PREFIX + name)) for field, name in _NUMBERS.items()}
+    return SegmentExtras(**numbers, incarnation=_parse_id(values.get(_PREFIX + "incarnation")))
 
 
-def _number(text: str | None) -> int | None:
+def _parse_number(text: str | None) -> int | None:
     return int(text) if text is not None and text.isascii() and text.isdigit() and len(text) < 20 else None
 
 
-def _id(text: str | None) -> Uuid | None:
+def _parse_id(text: str | None) -> Uuid | None:
     try:
         return None if text is None else Uuid.parse(text)
     except ValueError:

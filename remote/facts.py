@@ -1,6 +1,6 @@
-"""What is set on a bucket and would hurt an archive: lifecycle rules, versions, locks. Pure but for `facts_of`.
+"""Warnings about bucket configuration that endangers an archive: lifecycle rules, versioning and Object Lock.
 
-tierd changes none of it: it says what it found, at the start and in `tierd status`.
+tierd never changes this configuration. It reports the warnings at startup and in `tierd status`.
 """
 
 from collections.abc import Iterator, Sequence
@@ -11,83 +11,91 @@ from tierd.remote.readonly import ReadOnlyStore
 from tierd.remote.store import ObjectStore
 from tierd.remote.watched import WatchedStore
 
-_FROZEN = frozenset({"GLACIER", "DEEP_ARCHIVE"})
-"""Storage classes that have to be restored before they can be read."""
+_GLACIER_CLASSES = frozenset({"GLACIER", "DEEP_ARCHIVE"})
+"""Storage classes whose objects must be restored before they can be read."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rule:
-    """An enabled lifecycle rule, as far as it matters."""
+    """The relevant parts of an enabled lifecycle rule."""
 
     name: str
     prefix: str
     tagged: bool
-    """It is for objects with certain tags, which tierd's have not."""
+    """The rule applies only to tagged objects. tierd sets no tags."""
     expires: bool
-    """Current objects go."""
+    """The rule deletes current objects."""
     moves_to: tuple[str, ...]
-    """Storage classes that current objects are moved to."""
+    """The storage classes that the rule moves current objects to."""
     old_versions_go: bool
     aborts_uploads: bool
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BucketFacts:
-    """What could be read; None: the server does not say, or not to us (`unread`)."""
+    """The bucket's configuration. A field is None if the server does not support it or denies access (see `unread`)."""
 
     versioning: str | None = None
-    """`Enabled`, `Suspended`, or "" for never."""
+    """`Enabled`, `Suspended`, or "" if versioning was never enabled."""
     lock: str | None = None
-    """Default retention of new objects in words; "" without any."""
+    """A description of the default Object Lock retention, or "" if there is none."""
     rules: tuple[Rule, ...] | None = None
     unread: tuple[str, ...] = ()
-    """Permissions that are missing to know more."""
+    """The permissions that were missing to read the configuration."""
     expires_uploads: bool = False
     """The server removes abandoned multipart uploads without a lifecycle rule. MinIO does, and rejects such a rule."""
 
 
 @runtime_checkable
 class FactStore(Protocol):
-    """A store that knows facts about its bucket."""
+    """A store that can read its bucket's configuration."""
 
     def facts(self) -> BucketFacts:
-        """Raises RemoteUnavailable."""
+        """Raise RemoteUnavailable if the request fails."""
 
 
 def facts_of(store: ObjectStore) -> BucketFacts | None:
-    """None of a store that has no such facts. Raises RemoteUnavailable."""
+    """Return None if the backend has no bucket configuration. Raise RemoteUnavailable."""
     while isinstance(store, WatchedStore | ReadOnlyStore):
         store = store.plain
     return store.facts() if isinstance(store, FactStore) else None
 
 
 def warnings(facts: BucketFacts, prefix: str) -> list[str]:
-    """What the owner of the bucket should know, in sentences; *prefix* is that of tierd's keys."""
-    return [*traps(facts, prefix), *_of_uploads(facts, prefix), *_of_versions(facts, prefix), *_unread(facts.unread)]
+    """Return all warnings for the archive under the key prefix *prefix*."""
+    return [
+        *traps(facts, prefix),
+        *_upload_warnings(facts, prefix),
+        *_versioning_warnings(facts, prefix),
+        *_permission_warnings(facts.unread),
+    ]
 
 
 def traps(facts: BucketFacts, prefix: str) -> Iterator[str]:
-    """Of these what concerns those who only read, too: rules that take objects away or out of reach."""
+    """Yield the warnings that also concern readers: lifecycle rules that delete objects or change their class."""
     for rule in facts.rules or ():
         if rule.tagged or not (rule.prefix.startswith(prefix) or prefix.startswith(rule.prefix)):
             continue
         name = f"lifecycle rule {rule.name!r} (prefix {rule.prefix!r})"
         if rule.expires:
-            yield f"{name} deletes objects of this archive by age: offsets will be lost; take {prefix!r} out of it"
-        frozen = [one for one in rule.moves_to if one in _FROZEN]
+            yield (f"{name} expires objects of this archive, so offsets will be lost; exclude {prefix!r} from the rule")
+        frozen = [storage_class for storage_class in rule.moves_to if storage_class in _GLACIER_CLASSES]
         if frozen:
-            yield f"{name} moves objects of this archive to {', '.join(frozen)}: they must be thawed to be read"
+            yield (
+                f"{name} moves objects of this archive to {', '.join(frozen)}: they must be restored before they "
+                "can be read"
+            )
         elif rule.moves_to:
             yield f"{name} moves objects of this archive to {', '.join(rule.moves_to)}: reads of old data cost more"
 
 
-def _of_uploads(facts: BucketFacts, prefix: str) -> Iterator[str]:
+def _upload_warnings(facts: BucketFacts, prefix: str) -> Iterator[str]:
     if facts.rules is None or facts.expires_uploads:
         return
     if not any(_covers(rule, prefix) and rule.aborts_uploads for rule in facts.rules):
         yield (
-            "no lifecycle rule has AbortIncompleteMultipartUpload: parts of uploads that a crash leaves are paid for "
-            "until the next sweep"
+            "no lifecycle rule has AbortIncompleteMultipartUpload: uploads interrupted by a crash are billed until "
+            "the next sweep"
         )
 
 
@@ -95,18 +103,18 @@ def _covers(rule: Rule, prefix: str) -> bool:
     return not rule.tagged and prefix.startswith(rule.prefix)
 
 
-def _of_versions(facts: BucketFacts, prefix: str) -> Iterator[str]:
+def _versioning_warnings(facts: BucketFacts, prefix: str) -> Iterator[str]:
     if facts.versioning in ("Enabled", "Suspended"):
-        ends = any(_covers(rule, prefix) and rule.old_versions_go for rule in facts.rules or ())
-        yield f"versioning is {facts.versioning.lower()}: what is deleted or replaced stays as an old version, " + (
-            "until a lifecycle rule or `tierd sweep --purge-versions` takes it away"
-            if ends
-            else "and is paid for until `tierd sweep --purge-versions` (or remote.sweep.versions)"
+        expires = any(_covers(rule, prefix) and rule.old_versions_go for rule in facts.rules or ())
+        yield f"versioning is {facts.versioning.lower()}: deleted and replaced objects remain as old versions " + (
+            "until a lifecycle rule or `tierd sweep --purge-versions` removes them"
+            if expires
+            else "and are billed until `tierd sweep --purge-versions` (or remote.sweep.versions) removes them"
         )
     if facts.lock:
-        yield f"Object Lock: {facts.lock}; until then old versions cannot be purged"
+        yield f"Object Lock: {facts.lock}; old versions cannot be purged before that"
 
 
-def _unread(permissions: Sequence[str]) -> Iterator[str]:
+def _permission_warnings(permissions: Sequence[str]) -> Iterator[str]:
     if permissions:
-        yield f"not known, for lack of permissions: {', '.join(permissions)}"
+        yield f"cannot check the bucket configuration without these permissions: {', '.join(permissions)}"

@@ -1,7 +1,8 @@
-"""A directory as the bucket: the same contract as S3, on one or several processes of this machine (LAYOUT.md).
+"""The `file:` implementation of `ObjectStore`, which several processes on one machine may share (see LAYOUT.md).
 
-Conditional writes are atomic under an `flock` per key; content is durable before it has a name; readers need no lock.
-A directory that is a plain copy of an S3 bucket opens as it is: its ETags are then modification time and size.
+An `flock` per key makes conditional writes atomic. Content is made durable before it is renamed into place, so readers
+need no lock. A plain copy of an S3 bucket can be opened as it is; its ETags are then derived from modification time and
+size.
 """
 
 import errno
@@ -37,12 +38,12 @@ _READ_TRIES = 5
 
 
 class FileStore:
-    """See the module's docstring. *root* is made at the first write."""
+    """A directory used as a bucket. *root* is created by the first write."""
 
     def __init__(self, root: Path, *, disk: Disk, clock: Clock) -> None:
         self._folders = Folders(root, disk, clock)
         self._clock = clock
-        self._crc_of = functools.lru_cache(maxsize=4096)(_crc_as_of)
+        self._crc_of = functools.lru_cache(maxsize=4096)(_crc_of_version)
 
     def put(
         self,
@@ -55,49 +56,49 @@ class FileStore:
         if_match: str | None = None,
     ) -> ObjectInfo:
         if crc.crc32c(data) != crc32c:
-            raise Damaged(f"{key}: the bytes do not have the CRC-32C that was given with them")
+            raise Damaged(f"{key}: the data to upload does not match its CRC-32C")
         path = self._folders.data(key)
         self._folders.check_there()
         with mapped(key), self._folders.locked(key):
-            self._check(key, path, if_none_match=if_none_match, if_match=if_match)
+            self._check_conditions(key, path, if_none_match=if_none_match, if_match=if_match)
             tmp = self._folders.new_tmp()
             try:
                 self._folders.write_tmp(tmp, data)
                 return self.name(key, tmp, crc32c, metadata)
             finally:
-                self._folders.remove(tmp)  # what a failure left; nothing otherwise
+                self._folders.remove(tmp)  # exists only after a failure
 
     def name(self, key: str, tmp: Path, crc32c: int, metadata: Mapping[str, str] | None) -> ObjectInfo:
-        """Under the key's lock: turn durable *tmp* into the object. The meta file goes first (see `file_meta`)."""
-        facts = tmp.stat()
+        """Turn the durable file *tmp* into the object, writing its meta file first. The key's lock must be held."""
+        stat = tmp.stat()
         meta = Meta(
             crc32c=crc32c,
-            size=facts.st_size,
-            mtime_ns=facts.st_mtime_ns,
+            size=stat.st_size,
+            mtime_ns=stat.st_mtime_ns,
             metadata={name.lower(): value for name, value in (metadata or {}).items()},
         )
         self._folders.write_meta(key, meta)
         self._folders.name(tmp, self._folders.data(key))
-        return _info(key, facts, meta)
+        return _object_info(key, stat, meta)
 
-    def _check(self, key: str, path: Path, *, if_none_match: bool, if_match: str | None) -> None:
+    def _check_conditions(self, key: str, path: Path, *, if_none_match: bool, if_match: str | None) -> None:
         if if_none_match and path.exists():
-            raise PreconditionFailed(key, "the object is there already")
+            raise PreconditionFailed(key, "the object already exists")
         if if_match is not None and not (path.is_file() and self._has_etag(key, path, if_match)):
             raise PreconditionFailed(key, f"the object does not have ETag {if_match}")
 
     def _has_etag(self, key: str, path: Path, etag: str) -> bool:
-        """Also true for an ETag of old, when the meta file is lost but the content still has that CRC."""
-        facts = path.stat()
-        meta = self._meta(key, path, facts)
-        if meta is not None or etag == stat_etag(facts):
-            return etag == (meta.etag if meta else stat_etag(facts))
-        known = parse_content_etag(etag)
-        return known is not None and known == (self._crc_of(path, facts.st_mtime_ns, facts.st_size), facts.st_size)
+        """A content ETag also matches after the meta file was lost, if the content still has that CRC."""
+        stat = path.stat()
+        meta = self._load_current_meta(key, path, stat)
+        if meta is not None or etag == stat_etag(stat):
+            return etag == (meta.etag if meta else stat_etag(stat))
+        expected = parse_content_etag(etag)
+        return expected is not None and expected == (self._crc_of(path, stat.st_mtime_ns, stat.st_size), stat.st_size)
 
-    def _meta(self, key: str, path: Path, facts: os.stat_result) -> Meta | None:
+    def _load_current_meta(self, key: str, path: Path, stat: os.stat_result) -> Meta | None:
         meta = load_meta(self._folders.meta(key))
-        return meta if meta is not None and belongs(meta, facts, path) else None
+        return meta if meta is not None and belongs(meta, stat, path) else None
 
     def begin_upload(
         self, key: str, metadata: Mapping[str, str] | None = None, *, part_bytes: int = PART_BYTES
@@ -110,62 +111,62 @@ class FileStore:
             )
 
     def get(self, key: str, start: int | None = None, stop: int | None = None, *, if_match: str | None = None) -> bytes:
-        path = self._readable(key)
+        path = self._existing_path(key)
         with mapped(key), path.open("rb", buffering=0) as file:
-            first, wanted = self._span(key, path, file.fileno(), start, stop, if_match)
-            body = _pread_all(file.fileno(), wanted, first)
-        if len(body) != wanted:
-            raise Damaged(f"{key}: {len(body)} bytes at {first} where {wanted} should be")
+            first, length = self._resolve_range(key, path, file.fileno(), start, stop, if_match)
+            body = _pread_all(file.fileno(), length, first)
+        if len(body) != length:
+            raise Damaged(f"{key}: read {len(body)} of {length} bytes at position {first}")
         return body
 
     def pieces(
         self, key: str, start: int, stop: int, use: Callable[[Iterator[bytes]], T], *, if_match: str | None = None
     ) -> T:
-        path = self._readable(key)
+        path = self._existing_path(key)
         with mapped(key):
             file = path.open("rb", buffering=0)
         with file:
             with mapped(key):
-                first, wanted = self._span(key, path, file.fileno(), start, stop, if_match)
-            return use(_pieces(key, file.fileno(), first, wanted))
+                first, length = self._resolve_range(key, path, file.fileno(), start, stop, if_match)
+            return use(_read_pieces(key, file.fileno(), first, length))
 
-    def _span(
+    def _resolve_range(
         self, key: str, path: Path, fd: int, start: int | None, stop: int | None, if_match: str | None
     ) -> tuple[int, int]:
-        """The first byte of what is asked for, and how many there are."""
+        """Check the request against the open file, and return the position and length to read."""
         size = os.fstat(fd).st_size
         if if_match and not self._has_etag(key, path, if_match):
             raise PreconditionFailed(key, f"the object does not have ETag {if_match}")
         first = start or 0
         if start is not None and first >= size:
-            raise RequestRefused(key, "InvalidRange", f"byte {first} of {size}")
+            raise RequestRefused(key, "InvalidRange", f"position {first} is beyond the object's {size} bytes")
         return first, min(size if stop is None else stop, size) - first
 
     def get_with_info(self, key: str) -> tuple[ObjectInfo, bytes]:
-        path = self._readable(key)
+        path = self._existing_path(key)
         with mapped(key):
             for _ in range(_READ_TRIES):
                 with path.open("rb", buffering=0) as file:
-                    facts = os.fstat(file.fileno())
-                    body = _pread_all(file.fileno(), facts.st_size, 0)
+                    stat = os.fstat(file.fileno())
+                    body = _pread_all(file.fileno(), stat.st_size, 0)
                 meta = load_meta(self._folders.meta(key))
                 if meta is None:
                     break
                 if meta.etag == content_etag(crc.crc32c(body), len(body)):
-                    return _info(key, facts, meta), body
-                # Somebody is just writing it (the meta file goes first), or died doing so: look again, then believe.
-        return _info(key, facts, None), body
+                    return _object_info(key, stat, meta), body
+                # The meta file is written first, so a write is in progress or crashed. Retry, then ignore the file.
+        return _object_info(key, stat, None), body
 
     def head(self, key: str) -> ObjectInfo:
-        path = self._readable(key)
+        path = self._existing_path(key)
         with mapped(key):
             return self._describe(key, path)
 
     def _describe(self, key: str, path: Path) -> ObjectInfo:
-        facts = path.stat()
-        return _info(key, facts, self._meta(key, path, facts))
+        stat = path.stat()
+        return _object_info(key, stat, self._load_current_meta(key, path, stat))
 
-    def _readable(self, key: str) -> Path:
+    def _existing_path(self, key: str) -> Path:
         self._folders.check_there()
         try:
             path = self._folders.data(key)
@@ -182,7 +183,7 @@ class FileStore:
                 with mapped(key):
                     info = self._describe(key, path)
             except NotFound:
-                continue  # deleted since
+                continue  # deleted during the listing
             yield ObjectInfo(key=key, size=info.size, etag=info.etag, modified_ms=info.modified_ms)
 
     def _walk(self, prefix: str, after: str) -> Iterator[tuple[str, Path]]:
@@ -193,8 +194,8 @@ class FileStore:
         except RequestRefused:
             return
         with mapped(prefix):
-            yield from _files(str(start), folder, prefix, after)
-        self._folders.check_there()  # a file system that went away meanwhile has shown less than there is
+            yield from _walk_files(str(start), folder, prefix, after)
+        self._folders.check_there()  # if the file system was unmounted meanwhile, the listing is incomplete
 
     def list_folders(self, prefix: str) -> Iterator[str]:
         last = None
@@ -207,12 +208,12 @@ class FileStore:
     def delete(self, keys: Sequence[str]) -> tuple[DeleteOutcome, ...]:
         self._folders.check_there()
         touched: set[Path] = set()
-        outcomes = tuple(self._delete_one(key, touched) for key in keys)
+        outcomes = tuple(self._delete_key(key, touched) for key in keys)
         with mapped("delete"):
             self._folders.settle(touched)
         return outcomes
 
-    def _delete_one(self, key: str, touched: set[Path]) -> DeleteOutcome:
+    def _delete_key(self, key: str, touched: set[Path]) -> DeleteOutcome:
         try:
             data, meta = self._folders.data(key), self._folders.meta(key)
         except RequestRefused:
@@ -239,15 +240,15 @@ class FileStore:
         return self._clock.now_ms()
 
     def close(self) -> None:
-        """Nothing waits here."""
+        """There is nothing to release."""
 
 
-def _info(key: str, facts: os.stat_result, meta: Meta | None) -> ObjectInfo:
+def _object_info(key: str, stat: os.stat_result, meta: Meta | None) -> ObjectInfo:
     return ObjectInfo(
         key=key,
-        size=facts.st_size,
-        etag=stat_etag(facts) if meta is None else meta.etag,
-        modified_ms=facts.st_mtime_ns // 1_000_000,
+        size=stat.st_size,
+        etag=stat_etag(stat) if meta is None else meta.etag,
+        modified_ms=stat.st_mtime_ns // 1_000_000,
         crc32c=None if meta is None else meta.crc32c,
         metadata=None if meta is None else meta.metadata,
     )
@@ -263,13 +264,13 @@ def _is_file(path: Path) -> bool:
         raise
 
 
-def _crc_as_of(path: Path, mtime_ns: int, size: int) -> int:
-    """The arguments behind *path* are the cache's key: other content has others."""
+def _crc_of_version(path: Path, mtime_ns: int, size: int) -> int:
+    """*mtime_ns* and *size* are only part of the cache key, so that changed content is read again."""
     return file_crc(path)
 
 
 def _pread_all(fd: int, length: int, position: int) -> bytes:
-    """As many of *length* bytes at *position* as there are; one system call may give less."""
+    """Read *length* bytes at *position*, or fewer at the end of the file. A single pread may return less."""
     pieces = []
     while length > 0 and (piece := os.pread(fd, length, position)):
         pieces.append(piece)
@@ -278,32 +279,32 @@ def _pread_all(fd: int, length: int, position: int) -> bytes:
     return pieces[0] if len(pieces) == 1 else b"".join(pieces)
 
 
-def _pieces(key: str, fd: int, first: int, wanted: int) -> Iterator[bytes]:
-    stop = first + wanted
-    for at in range(first, stop, PIECE_BYTES):
-        length = min(PIECE_BYTES, stop - at)
+def _read_pieces(key: str, fd: int, first: int, total_bytes: int) -> Iterator[bytes]:
+    stop = first + total_bytes
+    for position in range(first, stop, PIECE_BYTES):
+        length = min(PIECE_BYTES, stop - position)
         with mapped(key):
-            piece = _pread_all(fd, length, at)
+            piece = _pread_all(fd, length, position)
         if len(piece) != length:
-            raise Damaged(f"{key}: {len(piece)} bytes at {at} where {length} should be")
+            raise Damaged(f"{key}: read {len(piece)} of {length} bytes at position {position}")
         yield piece
 
 
-def _files(folder: str, key: str, prefix: str, after: str) -> Iterator[tuple[str, Path]]:
-    """Keys below *folder* (whose own key is *key*) that begin with *prefix* and lie above *after*, in order."""
+def _walk_files(folder: str, key: str, prefix: str, after: str) -> Iterator[tuple[str, Path]]:
+    """Yield in order the keys under *folder*, whose own key is *key*, that start with *prefix* and follow *after*."""
     for name, path in children(folder, top=not key):
         full = key + name
         if not name.endswith("/"):
             if full.startswith(prefix) and full > after:
-                yield full, Path(path)  # most are not asked for
+                yield full, Path(path)  # build a Path only for matches, since most entries are skipped
         elif (full.startswith(prefix) or prefix.startswith(full)) and (after < full or after.startswith(full)):
             try:
-                yield from _files(path, full, prefix, after)
+                yield from _walk_files(path, full, prefix, after)
             except PermissionError:
-                if key or _may_be_ours(full):
+                if key or _is_tierd_folder(full):
                     raise
 
 
-def _may_be_ours(folder: str) -> bool:
+def _is_tierd_folder(folder: str) -> bool:
     """Whether tierd writes top-level folders with such a name. Others need not be readable, as `lost+found` is not."""
     return folder == OWN_FOLDER or Keys("").parse_topic_folder(folder) is not None

@@ -1,4 +1,4 @@
-"""The folders and locks of a `file:` bucket, and what its OSErrors mean. All durable work goes through Disk."""
+"""The directory tree and locks of a `file:` bucket, and the mapping of its OSErrors. All writes go through Disk."""
 
 import errno
 import fcntl
@@ -25,7 +25,7 @@ _TMP_AGE_MS = 86_400_000
 
 @contextmanager
 def mapped(key: str) -> Iterator[None]:
-    """OSErrors become the store's errors here and nowhere else."""
+    """Convert OSErrors to the errors of `ObjectStore`."""
     try:
         yield
     except DiskFull as error:
@@ -45,12 +45,12 @@ def mapped(key: str) -> Iterator[None]:
 
 
 def _describe(key: str, error: OSError) -> str:
-    """The path that failed, or the key if the error names none, and the reason."""
+    """Return the failed path, or the key if the error has none, and the reason."""
     return f"{error.filename or key or 'the bucket directory'}: {error.strerror or error}"
 
 
 class Folders:
-    """Paths, locks and durable writes below the bucket's directory. Any thread, several processes."""
+    """Paths, locks and durable writes in the bucket's directory. Safe for several threads and processes."""
 
     def __init__(self, root: Path, disk: Disk, clock: Clock) -> None:
         self.root = root
@@ -59,7 +59,7 @@ class Folders:
         self.uploads = root / META_FOLDER / "uploads"
         self._tmp = root / META_FOLDER / "tmp"
         self._locks = root / META_FOLDER / "locks"
-        self._seen = False
+        self._has_existed = False
         self._swept = False
 
     def data(self, key: str) -> Path:
@@ -71,23 +71,26 @@ class Folders:
         return path.with_name(path.name + ".json")
 
     def check_there(self) -> None:
-        """Raises BucketMissing when a bucket that was there is gone: an unmounted disk is not an empty bucket."""
-        seen = self._seen  # before looking: another thread may just be making it
+        """Raise BucketMissing if the bucket has disappeared, so that an unmounted disk is not taken for an empty
+        bucket."""
+        seen = self._has_existed  # read before the check, because another thread may be creating the directory
         with mapped(str(self.root)):
-            there = (self.root / META_FOLDER).is_dir()
-        if seen and not there:
-            raise self._gone()
-        if there:
-            self._seen = True
+            exists = (self.root / META_FOLDER).is_dir()
+        if seen and not exists:
+            raise self._missing_error()
+        if exists:
+            self._has_existed = True
 
-    def _gone(self) -> BucketMissing:
-        return BucketMissing(f"{self.root}: the bucket's directory is gone; is its file system mounted?")
+    def _missing_error(self) -> BucketMissing:
+        return BucketMissing(
+            f"{self.root}: the bucket's directory has disappeared; check that its file system is mounted"
+        )
 
     @contextmanager
     def locked(self, key: str) -> Iterator[None]:
-        """Exclusive among all threads and processes that write *key* (and some others: locks are shared by hash)."""
+        """Lock *key* against writers in all threads and processes. Keys with the same hash share a lock."""
         self.make_folder(self._locks)
-        self._seen = True
+        self._has_existed = True
         name = f"{crc.crc32c(os.fsencode(key)) % _LOCKS:02x}"
         fd = os.open(self._locks / name, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
         try:
@@ -97,22 +100,22 @@ class Folders:
             os.close(fd)
 
     def make_folder(self, path: Path) -> None:
-        """Make *path* and what is missing above it, each name durable.
+        """Durably create *path* and its missing parents.
 
-        Raises BucketMissing instead of making a bucket anew that was there: it may go at any moment.
+        Raise BucketMissing instead of recreating a bucket that has disappeared, which can happen at any moment.
         """
-        seen = self._seen  # before looking, too
+        seen = self._has_existed  # read before the check, as in `check_there`
         if path.is_dir():
             return
         if seen and path in (self.root, self.root / META_FOLDER):
-            raise self._gone()
+            raise self._missing_error()
         if not path.parent.is_dir():
             self.make_folder(path.parent)
         self.disk.mkdir(path)
         self.disk.fsync_dir(path.parent)
 
     def new_tmp(self) -> Path:
-        """A free path on the bucket's file system. The first one sweeps what crashed writers left long ago."""
+        """Return an unused temporary path. The first call deletes old files left by crashed writers."""
         if not self._swept:
             self._swept = True
             self._sweep_tmp()
@@ -126,12 +129,12 @@ class Folders:
                 if path.stat().st_mtime_ns // 1_000_000 < oldest_ms:
                     self.disk.unlink(path)
         for folder in self.uploads.glob("*"):
-            with suppress(OSError):  # another process was first
+            with suppress(OSError):  # another process removed it first
                 if folder.stat().st_mtime_ns // 1_000_000 < oldest_ms:
-                    self._drop_unnamed(folder)
+                    self._remove_keyless_upload(folder)
 
-    def _drop_unnamed(self, upload: Path) -> None:
-        """A crash may leave the note of its key empty; no list of uploads shows it then."""
+    def _remove_keyless_upload(self, upload: Path) -> None:
+        """Remove an upload whose `info.json` is missing or empty after a crash. No upload listing shows it."""
         info = upload / "info.json"
         if not info.exists() or not info.stat().st_size:
             self.remove(upload / "data")
@@ -139,12 +142,12 @@ class Folders:
             self.disk.rmdir(upload)
 
     def write_tmp(self, tmp: Path, data: Buffer) -> None:
-        """Durable content without a name in the bucket yet."""
+        """Durably write the temporary file *tmp*."""
         self.disk.write_new(tmp, data)
         self.disk.fsync_file(tmp)
 
     def write_meta(self, key: str, meta: Meta) -> None:
-        tmp = self.new_tmp()  # not beside the note: there nobody would sweep what a crash leaves
+        tmp = self.new_tmp()  # not next to the meta file, where nothing would clean it up after a crash
         try:
             self.write_tmp(tmp, encode_meta(meta))
             self.name(tmp, self.meta(key))
@@ -152,37 +155,37 @@ class Folders:
             self.remove(tmp)
 
     def name(self, tmp: Path, path: Path) -> None:
-        """Give *tmp* its key's name, durably."""
+        """Durably rename *tmp* to *path*."""
         self._in_folder(path.parent, lambda: self.disk.replace(tmp, path))
         self.disk.fsync_dir(path.parent)
 
     def _in_folder(self, folder: Path, step: Callable[[], None]) -> None:
-        """Do *step* with *folder* there. A delete beside us may remove an empty folder at any moment: make it again."""
+        """Create *folder* and run *step*. Retry if a concurrent delete removes the empty folder in between."""
         for _ in range(_TRIES):
             with suppress(FileNotFoundError):
                 self.make_folder(folder)
                 return step()
-        raise RemoteUnavailable(f"{folder}: the folder is removed again and again")
+        raise RemoteUnavailable(f"{folder}: cannot write, because another process keeps removing this directory")
 
     def remove(self, path: Path) -> None:
-        """Unlink, fine when it is not there."""
+        """Delete *path* if it exists."""
         with suppress(FileNotFoundError):
             self.disk.unlink(path)
 
     def settle(self, folders: set[Path]) -> None:
-        """Make removals in *folders* durable and drop folders that became empty."""
+        """Make the deletions in *folders* durable, and remove the folders that are now empty."""
         for folder in folders:
             with suppress(FileNotFoundError):
                 self.disk.fsync_dir(folder)
-        for folder in sorted(folders, key=lambda one: len(one.parts), reverse=True):
-            self._drop_empty(folder)
+        for folder in sorted(folders, key=lambda path: len(path.parts), reverse=True):
+            self._remove_empty_folders(folder)
 
-    def _drop_empty(self, folder: Path) -> None:
+    def _remove_empty_folders(self, folder: Path) -> None:
         while folder != self.root and self.root in folder.parents and folder.name != META_FOLDER:
             try:
                 self.disk.rmdir(folder)
             except FileNotFoundError:
-                pass  # somebody else was first; the one above may be empty
+                pass  # already removed by another writer; the parent may still be empty
             except OSError:
-                return  # not empty, or not ours to remove: an empty folder does no harm
+                return  # not empty or not permitted; an empty folder is harmless
             folder = folder.parent

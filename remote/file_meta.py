@@ -1,9 +1,8 @@
-"""What a `file:` bucket remembers beside an object: CRC-32C and user metadata, in `.tierd-meta/objects/<key>.json`.
+"""The CRC-32C and user metadata of objects in a `file:` bucket, stored in `.tierd-meta/objects/<key>.json`.
 
-Written before the object's new content gets its name. It counts only when it belongs to the content that is there
-(size, and either the modification time or, for small objects, the CRC itself); otherwise it is as if absent, as in a
-plain copy of somebody's bucket. Objects above SMALL_BYTES are written once and never again under their key (segments),
-so for them the size is enough.
+The meta file is written before the new content is renamed into place. It is valid only if it matches the current
+content in size and in either modification time or CRC. Otherwise it is treated as absent, as in a plain copy of an S3
+bucket. Objects above SMALL_BYTES are segments, which are never overwritten, so their size is sufficient.
 """
 
 import json
@@ -33,17 +32,17 @@ class Meta:
 
 
 def content_etag(crc32c: int, size: int) -> str:
-    """ETag of content whose CRC is known; it survives a move to another file system."""
+    """Return the ETag of content with a known CRC. It stays valid when the bucket moves to another file system."""
     return f'"{crc32c:08x}-{size}"'
 
 
 def stat_etag(facts: os.stat_result) -> str:
-    """ETag of content that nobody has summed up yet."""
+    """Return the ETag of content whose CRC is unknown."""
     return f'"m{facts.st_mtime_ns}-{facts.st_size}"'
 
 
 def parse_content_etag(etag: str) -> tuple[int, int] | None:
-    """CRC and size out of `content_etag`; None for other ETags."""
+    """Return the CRC and size in a `content_etag`, or None for any other ETag."""
     checksum, dash, size = etag.strip('"').partition("-")
     try:
         return (int(checksum, 16), int(size)) if dash and len(checksum) == 8 else None
@@ -56,7 +55,7 @@ def encode_meta(meta: Meta) -> bytes:
 
 
 def load_meta(path: Path) -> Meta | None:
-    """None when absent or not readable as such: then nothing is known."""
+    """Return None if the file is missing or invalid."""
     try:
         raw = json.loads(path.read_bytes())
         return Meta(
@@ -70,14 +69,13 @@ def load_meta(path: Path) -> Meta | None:
 
 
 def belongs(meta: Meta, facts: os.stat_result, path: Path) -> bool:
-    """True when *meta* describes the content that *path* has (its stat is *facts*). May read a small file."""
+    """Return whether *meta* describes the content of *path*, whose stat result is *facts*. May read a small file."""
     if meta.size != facts.st_size:
         return False
     return meta.mtime_ns == facts.st_mtime_ns or meta.size > SMALL_BYTES or file_crc(path) == meta.crc32c
 
 
 def file_crc(path: Path) -> int:
-    """CRC-32C of a file's content."""
     checksum = 0
     with path.open("rb", buffering=0) as file:
         while piece := file.read(_READ_BYTES):

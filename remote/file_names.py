@@ -1,7 +1,8 @@
-"""Where a key lies in a `file:` bucket, and which key a file there is (LAYOUT.md, "A directory as the bucket").
+"""The mapping between keys and file paths in a `file:` bucket (LAYOUT.md, "Directory buckets").
 
-A key's parts between "/" are the names of folders and the file, as they are; so a plain copy of an S3 bucket opens.
-A part longer than 240 bytes is cut into pieces of 240 bytes, each but the last followed by "~" and a folder of its own.
+The components of a key are used unchanged as folder and file names, so a plain copy of an S3 bucket can be opened. A
+component longer than 240 bytes is split into pieces of 240 bytes. Each piece but the last becomes a folder whose name
+ends in "~".
 """
 
 import os
@@ -20,33 +21,33 @@ _CUT_BYTES = PIECE_BYTES + len(MORE)
 
 
 def path_parts(key: str) -> list[str]:
-    """File names below the bucket's directory. Raises RequestRefused for a key that cannot be a file."""
+    """Return the path components of *key*. Raise RequestRefused if the key cannot be stored as a file."""
     parts = key.split("/")
-    if parts[0] == META_FOLDER or any(_impossible(part) for part in parts):
-        raise RequestRefused(key, "InvalidKey", 'cannot be a file name: empty, ".", "..", ends in "~", or reserved')
-    return [piece for part in parts for piece in _pieces(part)]
+    if parts[0] == META_FOLDER or any(_is_invalid_name(part) for part in parts):
+        raise RequestRefused(key, "InvalidKey", 'not a valid file name: empty, ".", "..", ends in "~", or reserved')
+    return [piece for part in parts for piece in _split_name(part)]
 
 
 def locate(root: Path, key: str) -> Path:
-    """The path of *key*. A long part is cut, unless it exists only uncut, as in a plain copy of an S3 bucket.
+    """Return the path of *key*. Raise RequestRefused or OSError.
 
-    Raises RequestRefused, OSError.
+    A long component is split, unless it exists only unsplit, as in a plain copy of an S3 bucket.
     """
     parts = path_parts(key)
     if len(parts) == key.count("/") + 1:
         return root.joinpath(*parts)
     for part in key.split("/"):
-        cut = root.joinpath(*_pieces(part))
+        cut = root.joinpath(*_split_name(part))
         may_be_uncut = PIECE_BYTES < len(os.fsencode(part)) <= _NAME_MAX_BYTES
         root = root / part if may_be_uncut and not cut.exists() and (root / part).exists() else cut
     return root
 
 
-def _impossible(part: str) -> bool:
+def _is_invalid_name(part: str) -> bool:
     return part in ("", ".", "..") or part.endswith(MORE) or "\0" in part
 
 
-def _pieces(part: str) -> Iterator[str]:
+def _split_name(part: str) -> Iterator[str]:
     raw = os.fsencode(part)
     while len(raw) > PIECE_BYTES:
         yield os.fsdecode(raw[:PIECE_BYTES]) + MORE
@@ -55,19 +56,20 @@ def _pieces(part: str) -> Iterator[str]:
 
 
 def children(folder: str, *, top: bool) -> list[tuple[str, str]]:
-    """Names and paths in *folder* in byte order of their keys, folders with a "/" behind; cut names are put together.
+    """Return (name, path) of the entries in *folder*, in key order, or [] if the folder does not exist.
 
-    *top*: this is the bucket's own directory, where the reserved folder lies. A folder that is gone has none.
+    Folder names end in "/", and split names are rejoined. *top* is true for the bucket's root, where reserved folders
+    are skipped.
     """
     try:
         with os.scandir(folder) as entries:
-            found = [
+            listed = [
                 (entry.name, entry.is_dir(), entry.path) for entry in entries if not top or entry.name not in _SKIPPED
             ]
     except (FileNotFoundError, NotADirectoryError):
         return []
     named: list[tuple[str, str]] = []
-    for name, is_folder, path in found:
+    for name, is_folder, path in listed:
         if not name.endswith(MORE):
             named.append((name + "/" if is_folder else name, path))
         elif is_folder and len(os.fsencode(name)) == _CUT_BYTES:

@@ -1,4 +1,4 @@
-"""Multipart uploads of a `file:` bucket: one file in `.tierd-meta/uploads/<id>/`, each part written at its place."""
+"""Multipart uploads in a `file:` bucket. The parts are written into one file in `.tierd-meta/uploads/<id>/`."""
 
 import json
 import secrets
@@ -15,7 +15,7 @@ from tierd.remote.file_disk import Folders, mapped
 from tierd.remote.store import ObjectInfo, UploadInfo
 
 Name = Callable[[str, Path, int, Mapping[str, str]], ObjectInfo]
-"""`FileStore.name`."""
+"""Turns a durable file into an object: `FileStore.name`."""
 
 
 def begin(
@@ -30,7 +30,7 @@ def begin(
 
 
 def begun(folders: Folders, prefix: str) -> Iterator[UploadInfo]:
-    """Uploads that are there; one that was left half-made by a crash has no key and is not shown."""
+    """Yield the uploads in progress. One whose creation was interrupted by a crash has no key and is skipped."""
     if not folders.uploads.is_dir():
         return
     for folder in sorted(folders.uploads.iterdir()):
@@ -41,7 +41,7 @@ def begun(folders: Folders, prefix: str) -> Iterator[UploadInfo]:
 
 
 def drop(folders: Folders, upload_id: str) -> None:
-    """Remove the upload's folder; fine when it is gone."""
+    """Remove the upload's folder if it exists."""
     folder = folders.uploads / upload_id
     if folder.parent != folders.uploads:
         return
@@ -52,7 +52,7 @@ def drop(folders: Folders, upload_id: str) -> None:
 
 
 class FileUpload:
-    """Parts go to `(number - 1) * part_bytes` of one file, which gets the key's name at the end."""
+    """Writes each part at position `(number - 1) * part_bytes` of one file, and renames that file on completion."""
 
     def __init__(
         self, folders: Folders, name: Name, folder: Path, key: str, metadata: Mapping[str, str], part_bytes: int
@@ -60,7 +60,7 @@ class FileUpload:
         self.key = key
         self.upload_id = folder.name
         self._folders = folders
-        self._name = name
+        self._commit = name
         self._file = folder / "data"
         self._metadata = metadata
         self._part_bytes = part_bytes
@@ -71,11 +71,11 @@ class FileUpload:
     def put_part(self, number: int, data: Buffer, *, crc32c: int) -> None:
         view = memoryview(data).cast("B")
         if crc.crc32c(view) != crc32c:
-            raise Damaged(f"{self.key}: part {number} does not have the CRC-32C that was given with it")
+            raise Damaged(f"{self.key}: part {number} does not match its CRC-32C")
         if number < 1 or len(view) > self._part_bytes:
-            raise RequestRefused(self.key, "InvalidPart", f"part {number} of {len(view)} bytes")
+            raise RequestRefused(self.key, "InvalidPart", f"invalid part number {number} or size {len(view)}")
         with mapped(self.key):
-            file = self._folders.disk.open(self._file)  # of its own: other threads write other parts
+            file = self._folders.disk.open(self._file)  # a separate descriptor, because other threads write other parts
             try:
                 file.pwrite(view, (number - 1) * self._part_bytes)
             finally:
@@ -88,22 +88,24 @@ class FileUpload:
             return self._done
         with self._lock:
             parts = [self._parts[number] for number in sorted(self._parts)]
-            whole = sorted(self._parts) == list(range(1, len(parts) + 1))
-        if not parts or not whole or any(size != self._part_bytes for _, size in parts[:-1]):
-            raise RequestRefused(self.key, "InvalidPart", "parts are missing, or a part before the last is short")
+            is_contiguous = sorted(self._parts) == list(range(1, len(parts) + 1))
+        if not parts or not is_contiguous or any(size != self._part_bytes for _, size in parts[:-1]):
+            raise RequestRefused(
+                self.key, "InvalidPart", "parts are missing, or a part other than the last is too short"
+            )
         with mapped(self.key), self._folders.locked(self.key):
             try:
-                self._seal(sum(size for _, size in parts))
+                self._truncate_and_sync(sum(size for _, size in parts))
             except FileNotFoundError as error:
                 raise NotFound(f"{self.key} (upload {self.upload_id})") from error
-            self._done = self._name(self.key, self._file, crc.combine_all(parts), self._metadata)
+            self._done = self._commit(self.key, self._file, crc.combine_all(parts), self._metadata)
             drop(self._folders, self.upload_id)
         return self._done
 
-    def _seal(self, size: int) -> None:
+    def _truncate_and_sync(self, size: int) -> None:
         file = self._folders.disk.open(self._file)
         try:
-            file.truncate(size)  # a longer last part may have been sent before
+            file.truncate(size)  # an earlier version of the last part may have been longer
             file.fsync()
         finally:
             file.close()

@@ -1,4 +1,4 @@
-"""Objects in storage classes that have to be thawed before they can be read. Only some stores have any."""
+"""Objects in archive storage classes (Glacier), which must be restored ("thawed") before they can be read."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -10,7 +10,7 @@ from tierd.remote.watched import WatchedStore
 
 
 class Thaw(StrEnum):
-    """How far one object is."""
+    """Whether an object is readable, needs a restore, or is being restored."""
 
     READABLE = "readable"
     FROZEN = "frozen"
@@ -19,7 +19,7 @@ class Thaw(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cold:
-    """An object that may have to be thawed, by its listing."""
+    """A listed object whose storage class may require a restore."""
 
     key: str
     size: int
@@ -28,7 +28,7 @@ class Cold:
 
 @dataclass(frozen=True, slots=True)
 class Thawing:
-    """One object now."""
+    """The restore status of one object."""
 
     state: Thaw
     storage_class: str
@@ -38,22 +38,22 @@ class Thawing:
 
 @runtime_checkable
 class FreezingStore(Protocol):
-    """A store with such storage classes."""
+    """A store that has archive storage classes."""
 
     def list_cold(self, prefix: str) -> Iterator[Cold]:
-        """Objects in such a class, thawed or not. Raises RemoteUnavailable."""
+        """Yield the objects in such classes, whether restored or not. Raise RemoteUnavailable."""
 
     def thawing(self, key: str) -> Thawing:
-        """Raises NotFound, RemoteUnavailable."""
+        """Return the object's restore status. Raise NotFound or RemoteUnavailable."""
 
     def thaw(self, key: str, storage_class: str, days: int, tier: str) -> None:
-        """Ask for a readable copy that stays for *days*; fine when it was asked for already.
+        """Request a readable copy that is kept for *days*. A restore that is already in progress is not an error.
 
-        Raises NotFound, RequestRefused, RemoteUnavailable.
+        Raise NotFound, RequestRefused or RemoteUnavailable.
         """
 
 
 def freezing(store: ObjectStore) -> FreezingStore | None:
-    """*store* when it may freeze objects."""
+    """Return the backend of *store* if it has archive storage classes, otherwise None."""
     plain = store.plain if isinstance(store, WatchedStore) else store
     return plain if isinstance(plain, FreezingStore) else None

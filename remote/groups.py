@@ -1,7 +1,7 @@
-"""Group files: what all consumer groups have committed at one moment, for a host that goes on without its disks.
+"""Group files: backups of committed consumer offsets in the bucket, for recovery after the local disks are lost.
 
-A `.zst` of JSON lines (LAYOUT.md): the head, then groups with their offsets, then how many there were. Each is written
-once; the newest by (epoch, sequence) counts.
+A file is zstd-compressed JSON lines: a header, the groups with their offsets, and an offset count (see LAYOUT.md).
+Files are immutable, and the one with the highest (epoch, sequence) is current.
 """
 
 from collections.abc import Iterable, Iterator
@@ -18,11 +18,11 @@ from tierd.remote.lines import A_LINE, read_lines, write_lines
 
 @dataclass(frozen=True, slots=True)
 class GroupOffset:
-    """How far a group has come in one partition: the next offset to read."""
+    """A group's committed offset in one partition, which is the next offset to read."""
 
     topic: str
     topic_id: Uuid | None
-    """None: it was committed by a client that knew only the name."""
+    """None if the client committed by topic name only."""
     partition: int
     offset: int
     leader_epoch: int | None
@@ -41,57 +41,57 @@ class GroupOffsets:
 
 @dataclass(frozen=True, slots=True)
 class GroupFile:
-    """All groups at one moment."""
+    """A snapshot of the committed offsets of all groups."""
 
     taken_ms: int
-    """Wall clock of the broker."""
+    """The broker's wall clock time of the snapshot."""
     groups: tuple[GroupOffsets, ...]
-    """Ascending; a large group comes in several parts."""
+    """Sorted by group id. A large group is split into several elements."""
 
 
 def encode_groups(taken_ms: int, groups: Iterable[GroupOffsets]) -> bytes:
-    """The file's bytes; any thread. *groups* are taken one after the other."""
-    return write_lines(_encoded(taken_ms, groups))
+    """Return the file's bytes, consuming *groups* lazily. Thread-safe."""
+    return write_lines(_to_lines(taken_ms, groups))
 
 
-def _encoded(taken_ms: int, groups: Iterable[GroupOffsets]) -> Iterator[object]:
+def _to_lines(taken_ms: int, groups: Iterable[GroupOffsets]) -> Iterator[object]:
     yield {"version": VERSION, "taken_ms": taken_ms}
     count = 0
     for group in groups:
-        for at in range(0, len(group.offsets), A_LINE):
-            part = group.offsets[at : at + A_LINE]
-            yield {"group": group.group, "offsets": [_row(one) for one in part]}
+        for start in range(0, len(group.offsets), A_LINE):
+            part = group.offsets[start : start + A_LINE]
+            yield {"group": group.group, "offsets": [_to_row(offset) for offset in part]}
             count += len(part)
     yield {"offsets": count}
 
 
-def _row(one: GroupOffset) -> list[object]:
-    topic_id = None if one.topic_id is None else str(one.topic_id)
-    times = [one.commit_ms] if one.expire_ms is None else [one.commit_ms, one.expire_ms]
-    return [one.topic, topic_id, one.partition, one.offset, one.leader_epoch, one.metadata, *times]
+def _to_row(entry: GroupOffset) -> list[object]:
+    topic_id = None if entry.topic_id is None else str(entry.topic_id)
+    times = [entry.commit_ms] if entry.expire_ms is None else [entry.commit_ms, entry.expire_ms]
+    return [entry.topic, topic_id, entry.partition, entry.offset, entry.leader_epoch, entry.metadata, *times]
 
 
 def parse_groups(raw: bytes, where: str) -> GroupFile:
-    """Raises NewerFormat, CorruptFile: also for one that is not whole."""
+    """Raise NewerFormat, or CorruptFile if the file is invalid or truncated."""
     try:
         lines = read_lines(raw, where)
         head = next(lines)
         if head["version"] > VERSION:
-            raise NewerFormat(where, 0, f"format version {head['version']}, this tierd knows {VERSION}")
+            raise NewerFormat(where, 0, f"format version {head['version']} is newer than {VERSION}; upgrade tierd")
         taken_ms, groups, count = int(head["taken_ms"]), list[GroupOffsets](), 0
         for line in lines:
             if "group" not in line:
                 if line["offsets"] != count or next(lines, None) is not None:
-                    raise CorruptFile(where, 0, f"{count} offsets, and it says {line['offsets']}")
+                    raise CorruptFile(where, 0, f"found {count} offsets, expected {line['offsets']}")
                 return GroupFile(taken_ms, tuple(groups))
-            groups.append(GroupOffsets(str(line["group"]), tuple(_offset(row) for row in line["offsets"])))
+            groups.append(GroupOffsets(str(line["group"]), tuple(_parse_row(row) for row in line["offsets"])))
             count += len(groups[-1].offsets)
     except (ValueError, KeyError, TypeError, StopIteration, zstandard.ZstdError) as error:
         raise CorruptFile(where, 0, f"not a group file: {error!r}") from error
-    raise CorruptFile(where, 0, "its last line is missing")
+    raise CorruptFile(where, 0, "the file is truncated: its last line is missing")
 
 
-def _offset(row: list[Any]) -> GroupOffset:
+def _parse_row(row: list[Any]) -> GroupOffset:
     topic, topic_id, partition, offset, leader_epoch, metadata, commit_ms, *rest = row
     return GroupOffset(
         str(topic),

@@ -1,7 +1,8 @@
-"""Heads: per partition, what the bucket holds and where the log starts; one object, changed by compare-and-swap.
+"""Partition heads: one metadata object per partition, updated by compare-and-swap.
 
-A head is an index of the manifests plus three facts that are nowhere else in the bucket: log start, accepted gaps, and
-the epoch lineage that decides which segments count. It may lag behind the manifests, never run ahead of them.
+A head lists the partition's committed segments. It also holds what is stored nowhere else in the bucket: the log start
+offset, the accepted gaps, and the leader epoch history that decides which segments are authoritative. A head may lag
+behind the manifests, but is never ahead of them.
 """
 
 import os
@@ -25,7 +26,7 @@ ALL_OFFSETS = 2**63 - 1
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Gap:
-    """Offsets [start, stop) that are lost, and that somebody has accepted to be."""
+    """A range of offsets [start, stop) whose loss has been accepted."""
 
     start: int
     stop: int
@@ -42,41 +43,41 @@ class Head:
     topic_id: Id
     partition: int
     epoch: int
-    """Leader epoch of the owner who wrote it. An older epoch's segment that is not in `entries` does not count."""
+    """The writer's leader epoch. A segment of an older epoch is authoritative only if it is in `entries`."""
     incarnation: Id
     updated_ms: int
     lineage: tuple[EpochStart, ...] = ()
-    """Leader epochs of the partition and where each begins."""
+    """The partition's leader epochs and their start offsets."""
     log_start: int = 0
     copied_to: int | None = None
-    """Offset after the last segment ever committed; None: none was."""
+    """The end offset of the last segment ever committed, or None if there has been none."""
     node: int | None = None
-    """The Kafka broker beside which it was written: `epoch` is its leader epoch then. None: the writer has the log."""
+    """In watch mode, the id of the writer's Kafka broker; `epoch` is then Kafka's leader epoch. None in own mode."""
     begun_at: int | None = None
-    """Beside a Kafka cluster: log start before retention has moved it. Some replica may have earlier offsets."""
+    """In watch mode, the log start offset before retention first moved it. A replica may have earlier offsets."""
     gaps: tuple[Gap, ...] = ()
     lost: tuple[tuple[int, int], ...] = ()
-    """Offsets [start, stop) that the local log had lost before they were copied. A segment may still span them."""
+    """Ranges [start, stop) that the local log lost before they were uploaded. A segment may still span them."""
     compacted_below: int | None = None
     """Compaction may have removed records below this offset, and none at or above it. None: unknown."""
     pages: tuple[Page, ...] = field(default=(), compare=False)
-    """Where the older entries lie in the bucket; `update_head` decides that."""
+    """The pages that hold the older entries. `update_head` sets this field."""
     entries: tuple[HeadEntry, ...] = ()
-    """Committed segments, ascending: all of them here, in the object only those behind its pages."""
+    """All committed segments in offset order. The stored object has only those that follow its pages."""
 
     @property
     def released_to(self) -> int:
-        """Nobody wants the offsets below it any more."""
+        """The offset below which data has been released for deletion."""
         return 0 if self.log_start == self.begun_at else self.log_start
 
     def names(self, segment_id: Uuid) -> bool:
-        """True when *segment_id* is one of the entries."""
+        """Return whether an entry has *segment_id*."""
         return any(entry.segment_id == segment_id for entry in self.entries)
 
 
 @dataclass(frozen=True, slots=True)
 class StoredHead:
-    """A head and the ETag to change it with."""
+    """A head and the ETag needed to update it."""
 
     head: Head
     etag: str
@@ -86,20 +87,22 @@ HEAD = Document(Head)
 
 
 def read_head(store: ObjectStore, keys: Keys, topic: str, topic_id: Uuid, partition: int) -> StoredHead | None:
-    """None when the partition has no head. Raises CorruptFile, NewerFormat."""
-    return _stored(*load_head(store, keys, keys.head(topic, topic_id, partition)))
+    """Return None if the partition has no head. Raise CorruptFile or NewerFormat."""
+    return _to_stored_head(*load_head(store, keys, keys.head(topic, topic_id, partition)))
 
 
 def load_head(
     store: ObjectStore, keys: Keys, key: str, on_rotten: OnRotten | None = None, before: Head | None = None
 ) -> tuple[Head | None, str | None]:
-    """As `Document.now`, with the entries of its pages; those that *before* had are not read again. A head whose page
-    is lost or damaged is one that does not parse."""
+    """Read a head like `DocumentCodec.now`, and add the entries of its pages.
+
+    Pages that the earlier head *before* had are not read again. A missing or corrupt page makes the head corrupt.
+    """
     head, etag = HEAD.now(store, key, on_rotten)
     known = {} if before is None else by_page(before.entries, before.pages)
     while head is not None and head.pages:
         try:
-            older = [one for page in head.pages for one in known.get(page) or _read_page(store, keys, head, page)]
+            older = [entry for page in head.pages for entry in known.get(page) or _read_page(store, keys, head, page)]
             return replace(head, entries=(*older, *head.entries)), etag
         except NewerFormat:
             raise
@@ -107,7 +110,7 @@ def load_head(
             failed, failed_etag = head, etag
             head, etag = HEAD.now(store, key, on_rotten)
             if etag != failed_etag:
-                continue  # a later head has other pages, and that one was swept
+                continue  # the head was replaced, and its old page was swept
             if on_rotten is None:
                 raise
             on_rotten(HEAD.encode(failed), str(error))
@@ -120,7 +123,7 @@ def _read_page(store: ObjectStore, keys: Keys, head: Head, page: Page) -> tuple[
     try:
         return parse_page(store.get(key), page, key)
     except NotFound as error:
-        raise CorruptFile(key, 0, "a head names this page, and it is not there") from error
+        raise CorruptFile(key, 0, "this page is missing although the partition's head refers to it") from error
 
 
 def _write_pages(store: ObjectStore, keys: Keys, head: Head, old: Sequence[Page]) -> Iterator[Page]:
@@ -145,11 +148,11 @@ def update_head(
     known: StoredHead | None = None,
     on_rotten: OnRotten | None = None,
 ) -> StoredHead:
-    """Write `change(head now)` by compare-and-swap; gives what is stored now. *change* may run several times.
+    """Store `change(current head)` by compare-and-swap, and return the stored head. *change* may run several times.
 
-    With *known* (what the last update gave) the first try costs no GET. Check the claim first (`owner.require_newest`).
-    One that does not parse is written over as if there were none, once *on_rotten* has returned; without it
-    CorruptFile is raised. Raises ClaimLost when a later epoch than that of the changed head wrote it.
+    The caller must first check its claim (`claims.check_not_fenced`). If *known*, the result of the previous update, is
+    given, the first attempt needs no GET. A corrupt head is replaced after *on_rotten* returns; without *on_rotten*,
+    CorruptFile is raised. Raise ClaimLost if the stored head was written by a later epoch.
     """
     key = keys.head(topic, topic_id, partition)
     stored, etag = known, None if known is None else known.etag
@@ -157,10 +160,12 @@ def update_head(
     for attempt in range(_TRIES):
         if known is None or not known.etag or attempt:
             head, etag = load_head(store, keys, key, on_rotten)
-            stored = _stored(head, etag)
+            stored = _to_stored_head(head, etag)
         new = change(stored.head if stored else None)
-        if stored is not None and _outranks(stored.head, new):
-            raise ClaimLost(f"{key} was written by epoch {stored.head.epoch}, above our {new.epoch}")
+        if stored is not None and _fences(stored.head, new):
+            raise ClaimLost(
+                f"{key} was written by epoch {stored.head.epoch}, which fences this writer's epoch {new.epoch}"
+            )
         if stored is not None and new == stored.head:
             return stored
         new = replace(new, pages=tuple(_write_pages(store, keys, new, stored.head.pages if stored else ())))
@@ -173,22 +178,25 @@ def update_head(
         return StoredHead(new, info.etag)
     if len(refused_etags) == 1:  # the head has not changed, so there is no evidence of another writer
         raise RemoteUnavailable(f"{key}: the server keeps refusing a conditional write although the ETag is unchanged")
-    raise ClaimLost(f"{key}: somebody else keeps writing it")
+    raise ClaimLost(f"{key}: another writer keeps changing this object")
 
 
-def _outranks(stored: Head, new: Head) -> bool:
-    """Epochs of a Kafka cluster and those of tierd's own runs say nothing about each other: whoever may write to a
-    bucket of the other kind has been found out before (remote/LAYOUT.md, "One writer"). One epoch has one leader."""
+def _fences(stored: Head, new: Head) -> bool:
+    """Return whether the writer of *stored* fences the writer of *new*.
+
+    Kafka's leader epochs (watch mode) and tierd's own are not comparable. Whether a writer may use a bucket of the
+    other mode is checked earlier (LAYOUT.md, "Claims and fencing"). In watch mode, each epoch has only one leader.
+    """
     if stored.node is None or new.node is None:
         return stored.node is new.node and stored.epoch > new.epoch
     return stored.epoch > new.epoch or (stored.epoch == new.epoch and stored.node != new.node)
 
 
-def _stored(head: Head | None, etag: str | None) -> StoredHead | None:
+def _to_stored_head(head: Head | None, etag: str | None) -> StoredHead | None:
     return None if head is None or etag is None else StoredHead(head, etag)
 
 
 def list_heads(store: ObjectStore, keys: Keys) -> list[HeadKey]:
-    """Which partitions have a head."""
-    found = (keys.parse(info.key) for info in store.list(keys.partitions_folder))
-    return [key for key in found if isinstance(key, HeadKey)]
+    """Return the parsed key of every head in the bucket."""
+    parsed = (keys.parse(info.key) for info in store.list(keys.partitions_folder))
+    return [key for key in parsed if isinstance(key, HeadKey)]

@@ -1,6 +1,7 @@
-"""The `.indexes` object: a segment's index files one after another (LAYOUT.md).
+"""The `.indexes` object, which is the concatenation of a segment's index files (see LAYOUT.md).
 
-Order: offset, timestamp, producerSnapshot, leaderEpoch, then transaction when the segment has aborted transactions.
+The order is offset, timestamp, producerSnapshot and leaderEpoch, then transaction if the segment has aborted
+transactions.
 """
 
 from collections.abc import Callable
@@ -12,21 +13,21 @@ from tierd.remote.ranges import ByteRange
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class IndexFiles:
-    """The local files, trimmed, byte for byte."""
+    """The exact contents of the trimmed local files."""
 
     offset: bytes
     timestamp: bytes
     producer_snapshot: bytes
-    """The snapshot *at the segment's end* (`<next base>.snapshot`)."""
+    """The snapshot at the segment's end offset (`<next base>.snapshot`)."""
     leader_epoch: bytes
-    """Checkpoint text with all entries from the log's start to the segment's end."""
+    """The checkpoint text with all epochs from the start of the log to the end of the segment."""
     transaction: bytes | None = None
     """None when the segment has no `.txnindex`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class IndexLayout:
-    """Where the parts lie in the object."""
+    """The byte range of each index file within the object."""
 
     offset: ByteRange
     timestamp: ByteRange
@@ -36,18 +37,18 @@ class IndexLayout:
 
     @property
     def size_bytes(self) -> int:
-        """Of the whole object."""
+        """The size of the whole object."""
         return max(part.stop for part in self.parts())
 
     def parts(self) -> tuple[ByteRange, ...]:
-        """In the order in which they lie."""
+        """Return the ranges in stored order."""
         first = (self.offset, self.timestamp, self.producer_snapshot, self.leader_epoch)
         return first if self.transaction is None else (*first, self.transaction)
 
 
 def join_indexes(files: IndexFiles, store: Callable[[bytes], bytes] = lambda part: part) -> tuple[bytes, IndexLayout]:
-    """The object and its layout; *store* makes of each part what is stored (`transform.store_index`)."""
-    bodies = [store(one) for one in (files.offset, files.timestamp, files.producer_snapshot, files.leader_epoch)]
+    """Return the object's bytes and layout. *store* transforms each file (`Transform.store_index`)."""
+    bodies = [store(raw) for raw in (files.offset, files.timestamp, files.producer_snapshot, files.leader_epoch)]
     if files.transaction is not None:
         bodies.append(store(files.transaction))
     ranges = []
@@ -65,9 +66,11 @@ def join_indexes(files: IndexFiles, store: Callable[[bytes], bytes] = lambda par
 
 
 def split_indexes(raw: bytes, layout: IndexLayout, where: str) -> IndexFiles:
-    """The files out of the object. Raises CorruptFile when the layout reaches beyond its end."""
+    """Split the object into its files. Raise CorruptFile if it is shorter than *layout* requires."""
     if layout.size_bytes > len(raw):
-        raise CorruptFile(where, len(raw), f"the manifest names {layout.size_bytes} bytes of indexes")
+        raise CorruptFile(
+            where, len(raw), f"the object is truncated: the manifest lists {layout.size_bytes} bytes of indexes"
+        )
     offset, timestamp, snapshot, epochs, *transaction = (raw[part.start : part.stop] for part in layout.parts())
     return IndexFiles(
         offset=offset,

@@ -1,7 +1,7 @@
-"""The key ring: RSA key pairs by id, under which the data keys of segments are wrapped (LAYOUT.md, "Chunks").
+"""The key ring: the RSA keys that wrap each segment's data key (LAYOUT.md, "Compression and encryption").
 
-A wrapped data key is `<key id>:<base64>`; the id of a key is the name of its file without what follows the last dot.
-Neither kind of key is ever shown: `repr` names ids only.
+A wrapped data key has the form `<key id>:<base64>`. A key's id is its file name without the extension. Key material is
+never printed; `repr` shows only ids.
 """
 
 import base64
@@ -20,15 +20,15 @@ from tierd.remote.errors import KeyMissing
 from tierd.remote.manifest import Encryption
 from tierd.remote.transform import AAD_BYTES, DATA_KEY_BYTES, Secret
 
-_LEAST_BITS = 2048
-_USUAL_BITS = range(_LEAST_BITS, 16_385, 256)
+_MIN_BITS = 2048
+_USUAL_BITS = range(_MIN_BITS, 16_385, 256)
 
 
 class KeyRing:
-    """Any thread."""
+    """RSA private keys by id. Thread-safe."""
 
     def __init__(self, keys: Mapping[str, RSAPrivateKey], active: str | None = None) -> None:
-        """*active*: the key for new segments; None: they are not encrypted."""
+        """*active* is the id of the key for new segments. If it is None, they are not encrypted."""
         self._keys = {key_id: key.private_numbers() for key_id, key in keys.items()}
         self.active = active
 
@@ -40,7 +40,8 @@ class KeyRing:
         return frozenset(self._keys)
 
     def open(self, encryption: Encryption, where: str) -> Secret:
-        """The secret of a segment. Raises KeyMissing, and CorruptFile when what *where* says does not unwrap."""
+        """Return a segment's cipher. Raise KeyMissing, or CorruptFile if the manifest *where* has an invalid data
+        key."""
         try:
             aad = base64.b64decode(encryption.aad, validate=True)
         except binascii.Error as error:
@@ -48,11 +49,11 @@ class KeyRing:
         return Secret(self._unwrap(encryption.data_key, where), aad)
 
     def rewrap(self, data_key: str, key_id: str, where: str) -> str:
-        """The same data key, wrapped under key *key_id* of this ring. Raises what `open` does."""
+        """Return *data_key* wrapped with the key *key_id* instead. Raise the same errors as `open`."""
         return self._wrap(self._unwrap(data_key, where), key_id)
 
     def new_secret(self) -> tuple[Secret, Encryption] | None:
-        """For one new segment: its secret, and what its manifest says of it. None without an active key."""
+        """Return a cipher and its manifest entry for a new segment, or None if no key is active."""
         if self.active is None:
             return None
         secret = Secret(os.urandom(DATA_KEY_BYTES), os.urandom(AAD_BYTES))
@@ -66,23 +67,22 @@ class KeyRing:
     def _unwrap(self, data_key: str, where: str) -> bytes:
         key_id, colon, text = data_key.partition(":")
         if not colon:
-            raise CorruptFile(where, 0, "encryption.dataKey is not KEY ID:BASE64")
+            raise CorruptFile(where, 0, "encryption.dataKey does not have the form KEY_ID:BASE64")
         if key_id not in self._keys:
-            raise KeyMissing(
-                f"{where} is encrypted under key {key_id!r}, which remote.encryption.key.files do not name"
-            )
+            raise KeyMissing(f"{where} is encrypted with key {key_id!r}; add that key to remote.encryption.key.files")
         wrapped = b""
         try:
             wrapped = base64.b64decode(text, validate=True)
             key = oaep.unwrap(self._keys[key_id], wrapped)
-        except ValueError as error:  # binascii.Error is one
-            if len(wrapped) * 8 in _USUAL_BITS:  # nothing says that the object is at fault
+        except ValueError as error:  # includes binascii.Error
+            if len(wrapped) * 8 in _USUAL_BITS:  # the length is plausible, so suspect the key and not the object
                 raise KeyMissing(
-                    f"{where} is encrypted under another key than the one named {key_id!r} here"
+                    f"{where} cannot be decrypted: the configured key {key_id!r} is not the one that it was "
+                    "encrypted with"
                 ) from error
-            raise CorruptFile(where, 0, f"encryption.dataKey, of key {key_id!r}: {error}") from error
+            raise CorruptFile(where, 0, f"encryption.dataKey (key {key_id!r}): {error}") from error
         if len(key) != DATA_KEY_BYTES:
-            raise CorruptFile(where, 0, f"encryption.dataKey is a key of {len(key)} bytes, not {DATA_KEY_BYTES}")
+            raise CorruptFile(where, 0, f"encryption.dataKey has {len(key)} bytes, expected {DATA_KEY_BYTES}")
         return key
 
 
@@ -90,17 +90,17 @@ NO_KEYS = KeyRing({})
 
 
 def load_ring(files: Sequence[Path], active: str | None = None) -> KeyRing:
-    """The ring of these PEM files of private keys. Raises StartRefused, naming the file that is no good."""
-    return KeyRing({path.stem: _read(path) for path in files}, active)
+    """Load private keys from PEM files. Raise StartRefused with the name of an unusable file."""
+    return KeyRing({path.stem: _read_private_key(path) for path in files}, active)
 
 
-def _read(path: Path) -> RSAPrivateKey:
+def _read_private_key(path: Path) -> RSAPrivateKey:
     try:
         key = load_pem_private_key(path.read_bytes(), None)
     except OSError as error:
-        raise StartRefused(f"{path}: the key cannot be read: {error.strerror}") from error
-    except (ValueError, TypeError, UnsupportedAlgorithm):  # its words may quote the file
-        raise StartRefused(f"{path}: not a private key in PEM without a password") from None
-    if not isinstance(key, RSAPrivateKey) or key.key_size < _LEAST_BITS:
-        raise StartRefused(f"{path}: not an RSA key of {_LEAST_BITS} bits or more")
+        raise StartRefused(f"{path}: cannot read the key: {error.strerror}") from error
+    except (ValueError, TypeError, UnsupportedAlgorithm):  # not chained, because the message may quote the file
+        raise StartRefused(f"{path}: not an unencrypted PEM private key") from None
+    if not isinstance(key, RSAPrivateKey) or key.key_size < _MIN_BITS:
+        raise StartRefused(f"{path}: not an RSA key of at least {_MIN_BITS} bits")
     return key

@@ -1,7 +1,7 @@
-"""Every key of the bucket, made and parsed in one place. Layout: LAYOUT.md.
+"""Builds and parses the keys of all objects in the bucket (see LAYOUT.md).
 
-Topic ids and segment ids are always 22 characters and may begin with "-", so keys are parsed by known lengths.
-The prefix is put in front as it is; give it its own "/".
+Topic ids and segment ids always have 22 characters and may start with "-", so keys are parsed by length. The prefix is
+prepended unchanged, and should therefore end in "/".
 """
 
 import re
@@ -15,7 +15,7 @@ EPOCH_DIGITS = 10
 SEQUENCE_DIGITS = 10
 OWN_FOLDER = "tierd/"
 PROBE = "probe-"
-"""Names of what a start writes into that folder to see what the bucket can do begin so; they are deleted at once."""
+"""The name prefix of the temporary objects that capability probes write to OWN_FOLDER."""
 
 _TOPIC = re.compile(r"[a-zA-Z0-9._-]{1,249}")
 _NUMBER = re.compile(r"0|[1-9][0-9]{0,9}")
@@ -23,7 +23,7 @@ _DIGITS = re.compile(r"[0-9]+")
 
 
 class ObjectKind(StrEnum):
-    """The three objects of a segment; the value is the key's suffix."""
+    """The three objects of a segment. The value is the key's suffix."""
 
     LOG = ".log"
     INDEXES = ".indexes"
@@ -32,7 +32,7 @@ class ObjectKind(StrEnum):
 
 @dataclass(frozen=True, slots=True, order=True)
 class SegmentName:
-    """What the keys of a segment's objects share."""
+    """The identity of an uploaded segment, which the keys of its three objects share."""
 
     topic: str
     topic_id: Uuid
@@ -64,7 +64,7 @@ class HeadKey:
 
 @dataclass(frozen=True, slots=True)
 class PageKey:
-    """A page of folded segment entries over offsets [first, last], both inclusive as in the key."""
+    """The key of a head page that covers offsets *first* to *last*, both inclusive."""
 
     topic: str
     topic_id: Uuid
@@ -76,7 +76,7 @@ class PageKey:
 
 @dataclass(frozen=True, slots=True)
 class ArchiveKey:
-    """The archive id."""
+    """The key of the archive id."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +85,7 @@ class OwnerKey:
 
 
 class Series(StrEnum):
-    """Files that are written one after another, each once; the value is their folder's name."""
+    """A series of numbered, immutable backup files. The value is the name of its folder."""
 
     GROUPS = "groups"
     ACCESS = "access"
@@ -93,7 +93,7 @@ class Series(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class NumberedKey:
-    """A file of a series, by the run that wrote it."""
+    """The key of one file in a series. *epoch* is that of the run that wrote it."""
 
     series: Series
     epoch: int
@@ -102,14 +102,14 @@ class NumberedKey:
 
 @dataclass(frozen=True, slots=True)
 class NodeKey:
-    """Of a tierd beside the Kafka broker with that id."""
+    """The key of the node report of the watch mode instance on Kafka broker *node*."""
 
     node: int
 
 
 @dataclass(frozen=True, slots=True)
 class TopicIdsKey:
-    """The ids that tierd assigned to the topics of this name."""
+    """The key of the file that lists the ids which tierd assigned to topics of this name."""
 
     topic: str
 
@@ -119,24 +119,23 @@ Key = SegmentObject | TopicFileKey | TopicIdsKey | HeadKey | PageKey | ArchiveKe
 
 @dataclass(frozen=True, slots=True)
 class Keys:
-    """Makes and parses keys under one prefix."""
+    """Builds and parses the object keys under one prefix."""
 
     prefix: str = ""
 
     def topic_folder(self, topic: str, topic_id: Uuid) -> str:
-        """Folder of a topic's segments, with its "/"."""
         return f"{self.prefix}{topic}-{topic_id}/"
 
     def partition_folder(self, topic: str, topic_id: Uuid, partition: int) -> str:
-        """Folder of a partition's segments, with its "/"."""
         return f"{self.topic_folder(topic, topic_id)}{partition}/"
 
     def stem(self, name: SegmentName) -> str:
-        """The key of a segment's objects without the suffix."""
+        """Return the key of a segment's objects without the suffix."""
         return f"{self.at_base(name.topic, name.topic_id, name.partition, name.base)}-{name.segment_id}"
 
     def at_base(self, topic: str, topic_id: Uuid, partition: int, base: int) -> str:
-        """What the keys of all tries to copy the segment at *base* begin with; in order, as the offsets are."""
+        """Return the key prefix of all upload attempts of the segment at *base*. These prefixes sort in offset
+        order."""
         return f"{self.partition_folder(topic, topic_id, partition)}{base:0{OFFSET_DIGITS}d}"
 
     def segment(self, name: SegmentName, kind: ObjectKind) -> str:
@@ -203,7 +202,7 @@ class Keys:
         return f"{self.numbered_folder(series)}{epoch:0{EPOCH_DIGITS}d}-{sequence:0{SEQUENCE_DIGITS}d}.zst"
 
     def parse(self, key: str) -> Key | None:
-        """What *key* names; None for anything that tierd and Aiven's plugin do not write."""
+        """Return None for a key that neither tierd nor Aiven's plugin writes."""
         if not key.startswith(self.prefix):
             return None
         path = key[len(self.prefix) :]
@@ -213,7 +212,7 @@ class Keys:
         return _parse_segment(*parts) if len(parts) == 3 else None
 
     def parse_topic_folder(self, folder: str) -> tuple[str, Uuid] | None:
-        """Topic and id of a folder that `topic_folder` made; None for other folders."""
+        """Reverse `topic_folder`. Return None for any other folder."""
         if not folder.startswith(self.prefix) or not folder.endswith("/"):
             return None
         return _parse_topic(folder[len(self.prefix) : -1])
@@ -297,7 +296,7 @@ def _parse_numbered(series: Series, name: str) -> NumberedKey | None:
 
 def _parse_page(folder: str, raw_partition: str, name: str) -> PageKey | None:
     topic, partition = _parse_topic(folder), _parse_number(raw_partition)
-    named = _parse_topic(name.removesuffix(".zst"))  # as there: anything, a dash, an id
+    named = _parse_topic(name.removesuffix(".zst"))  # the same form as a topic folder: text, a dash and an id
     if topic is None or partition is None or named is None or not name.endswith(".zst"):
         return None
     first, last = (_parse_digits(raw, OFFSET_DIGITS) for raw in named[0].partition("-")[::2])

@@ -1,7 +1,7 @@
-"""How fast the bucket may be used: bytes a second each way, requests a second. Any thread.
+"""Rate limits for the bucket: upload bytes, download bytes and requests per second. Thread-safe.
 
-Bytes are earned before they go, so that not even the first ones are faster than the limit, and nothing to speak of is
-saved up while nobody asks. Who waits is served in turn, a small piece at a time: each transfer gets the same part.
+A transfer waits before it sends, so even its first bytes respect the limit, and idle time allows almost no burst.
+Waiting transfers take turns in small pieces, which gives each an equal share.
 """
 
 import threading
@@ -15,80 +15,80 @@ from tierd.base.clock import Clock
 from tierd.base.errors import RemoteUnavailable
 
 _CREDIT_MS = 100
-"""So much that was not used may still be used: a thread that wakes up late loses nothing."""
-_PIECES_A_SECOND = 8
-_SAY_MS = 1000
-_LEAST_PIECE_BYTES = 4096
+"""Unused capacity carries over for this long, so a thread that wakes up late loses nothing."""
+_PIECES_PER_SECOND = 8
+_REPORT_INTERVAL_MS = 1000
+_MIN_PIECE_BYTES = 4096
 _OLDEST_EVERY = 4
-"""Of so many requests one is the oldest that waits, however little it hurries."""
+"""Every fourth request is the oldest waiting one regardless of priority, which prevents starvation."""
 
 
 class Urgency(IntEnum):
-    """Whose requests go first."""
+    """The order in which rate-limited requests are sent. Lower values go first."""
 
     CLIENT = 0
-    """Somebody waits for it."""
+    """A client is waiting for the result."""
     OWN = 1
     LATER = 2
-    """A sweep."""
+    """Background work such as a sweep."""
 
 
-_own = threading.local()
+_thread_state = threading.local()
 
 
 def now_urgent(urgency: Urgency) -> None:
-    """All that this thread asks of the bucket from now on; `Urgency.OWN` in a thread that never said."""
-    _own.urgency = urgency
+    """Set the priority of this thread's requests. The default is `RequestPriority.OWN`."""
+    _thread_state.urgency = urgency
 
 
 @contextmanager
 def urgent(urgency: Urgency) -> Iterator[None]:
-    """What is asked of the bucket inside, by this thread."""
-    before: Urgency = getattr(_own, "urgency", Urgency.OWN)
-    _own.urgency = urgency
+    """Set the priority of this thread's requests within the block."""
+    before: Urgency = getattr(_thread_state, "urgency", Urgency.OWN)
+    _thread_state.urgency = urgency
     try:
         yield
     finally:
-        _own.urgency = before
+        _thread_state.urgency = before
 
 
 class Rate:
-    """When the next amount is earned, at *per_second*. Not for several threads at once."""
+    """Computes when an amount may be sent at a rate of *per_second*. Not thread-safe."""
 
     def __init__(self, per_second: int) -> None:
         self.per_second = per_second
-        self._earned_ms: float | None = None
+        self._reserved_until_ms: float | None = None
 
     def take(self, now_ms: int, amount: int) -> float:
-        """The time at which *amount* more is earned, behind all that was taken before."""
-        begin_ms = now_ms if self._earned_ms is None else max(now_ms - _CREDIT_MS, self._earned_ms)
-        self._earned_ms = begin_ms + amount * 1000 / self.per_second
-        return self._earned_ms
+        """Reserve *amount* after all earlier reservations, and return the time at which it may be sent."""
+        begin_ms = now_ms if self._reserved_until_ms is None else max(now_ms - _CREDIT_MS, self._reserved_until_ms)
+        self._reserved_until_ms = begin_ms + amount * 1000 / self.per_second
+        return self._reserved_until_ms
 
     def free_ms(self, now_ms: int) -> float:
-        """How long until all that was taken is earned; 0 when it is."""
-        return 0.0 if self._earned_ms is None else max(0.0, self._earned_ms - now_ms)
+        """Return the time until all reservations have elapsed, or 0 if they have."""
+        return 0.0 if self._reserved_until_ms is None else max(0.0, self._reserved_until_ms - now_ms)
 
 
 class ByteLimit:
-    """Of one direction."""
+    """The byte rate limit for one direction."""
 
     def __init__(self, per_second: int, clock: Clock, closing: threading.Event) -> None:
         self._rate = Rate(per_second)
         self._clock = clock
         self._closing = closing
         self._lock = threading.Lock()
-        self.piece_bytes = max(_LEAST_PIECE_BYTES, per_second // _PIECES_A_SECOND)
+        self.piece_bytes = max(_MIN_PIECE_BYTES, per_second // _PIECES_PER_SECOND)
         self.per_second = per_second
         self.over = False
-        """Another one counts from now on: who waits here goes on."""
+        """Set when a new limit replaces this one. Waiting threads then proceed."""
 
     @property
     def is_holding(self) -> bool:
         return self._rate.free_ms(self._clock.monotonic_ms()) > 0
 
     def wait(self, size_bytes: int, waited: Callable[[int], None]) -> None:
-        """Until *size_bytes* may go; *waited* is told each pause. Raises RemoteUnavailable when the store is closed."""
+        """Block until *size_bytes* may be sent, reporting delays to *waited*. Raise RemoteUnavailable on close."""
         while size_bytes > 0:
             piece = min(size_bytes, self.piece_bytes)
             size_bytes -= piece
@@ -96,7 +96,7 @@ class ByteLimit:
                 now_ms = self._clock.monotonic_ms()
                 left_ms = self._rate.take(now_ms, piece) - now_ms
             while left_ms > 0 and not self.over:
-                pause_ms = min(left_ms, _SAY_MS)
+                pause_ms = min(left_ms, _REPORT_INTERVAL_MS)
                 if self._closing.wait(pause_ms / 1000):
                     raise RemoteUnavailable("the store is closed")
                 left_ms -= pause_ms
@@ -107,7 +107,7 @@ class ByteLimit:
 
 
 class RequestLimit:
-    """Requests of all kinds; those of waiting clients first."""
+    """The rate limit for requests of all types, which are served by priority."""
 
     def __init__(self, per_second: int, clock: Clock, closing: threading.Event) -> None:
         self._rate = Rate(per_second)
@@ -115,52 +115,53 @@ class RequestLimit:
         self._closing = closing
         self._changed = threading.Condition()
         self._waiting: dict[Urgency, deque[int]] = {urgency: deque() for urgency in Urgency}
-        self._taken = 0
-        self._number = 0
+        self._granted = 0
+        self._last_ticket = 0
         self.per_second = per_second
         self.over = False
-        """As of a `ByteLimit`."""
+        """See `ByteRateLimit.over`."""
 
     @property
     def is_holding(self) -> bool:
         return any(self._waiting.values())
 
     def wait(self, waited: Callable[[int], None]) -> None:
-        """Until one more may be sent; *waited* is told now and then. Raises RemoteUnavailable when the store is
-        closed."""
-        queue = self._waiting[getattr(_own, "urgency", Urgency.OWN)]
+        """Block until a request may be sent, calling *waited* periodically. Raise RemoteUnavailable on close."""
+        queue = self._waiting[getattr(_thread_state, "urgency", Urgency.OWN)]
         with self._changed:
-            self._number += 1
-            mine = self._number
-            queue.append(mine)
+            self._last_ticket += 1
+            ticket = self._last_ticket
+            queue.append(ticket)
             try:
-                while not self.over and (left_ms := self._left_ms(mine)) != 0:
+                while not self.over and (left_ms := self._left_ms(ticket)) != 0:
                     if self._closing.is_set():
                         raise RemoteUnavailable("the store is closed")
-                    self._changed.wait(_SAY_MS / 1000 if left_ms is None else min(left_ms, _SAY_MS) / 1000)
+                    self._changed.wait(
+                        _REPORT_INTERVAL_MS / 1000 if left_ms is None else min(left_ms, _REPORT_INTERVAL_MS) / 1000
+                    )
                     waited(0)
                 self._rate.take(self._clock.monotonic_ms(), 1)
-                self._taken += 1
+                self._granted += 1
             finally:
-                queue.remove(mine)
+                queue.remove(ticket)
                 self._changed.notify_all()
 
-    def _left_ms(self, mine: int) -> float | None:
-        """How long the one whose turn it is has to wait; None: it is somebody else's."""
-        return self._rate.free_ms(self._clock.monotonic_ms()) if self._next() == mine else None
+    def _left_ms(self, ticket: int) -> float | None:
+        """Return how long *ticket* must still wait, or None if another request is ahead of it."""
+        return self._rate.free_ms(self._clock.monotonic_ms()) if self._next_ticket() == ticket else None
 
-    def _next(self) -> int:
+    def _next_ticket(self) -> int:
         heads = [queue[0] for queue in self._waiting.values() if queue]
-        return min(heads) if self._taken % _OLDEST_EVERY == _OLDEST_EVERY - 1 else heads[0]
+        return min(heads) if self._granted % _OLDEST_EVERY == _OLDEST_EVERY - 1 else heads[0]
 
     def close(self) -> None:
-        """*closing* is set: all who wait are told."""
+        """Wake all waiting threads. The caller has set *closing*."""
         with self._changed:
             self._changed.notify_all()
 
 
 class Limits:
-    """Of one store; each None is no limit."""
+    """The rate limits of one store."""
 
     def __init__(
         self,
@@ -170,7 +171,7 @@ class Limits:
         download: int | None = None,
         requests: int | None = None,
     ) -> None:
-        """Bytes and requests a second."""
+        """The limits are in bytes or requests per second. None means unlimited."""
         self._clock = clock
         self._closing = threading.Event()
         self._upload: ByteLimit | None = None
@@ -178,44 +179,48 @@ class Limits:
         self._requests: RequestLimit | None = None
         self.change(upload=upload, download=download, requests=requests)
         self.told: list[Callable[[int], None]] = []
-        """Called in a thread whose transfer goes on, with the ms that it has waited for a limit."""
+        """Listeners that a throttled thread calls with its delay in ms, to show that its transfer is not stalled."""
 
     def change(self, *, upload: int | None, download: int | None, requests: int | None) -> None:
-        """From now on these count, also for who waits already. One thread at a time."""
-        self._upload = _changed(self._upload, upload, lambda rate: ByteLimit(rate, self._clock, self._closing))
-        self._download = _changed(self._download, download, lambda rate: ByteLimit(rate, self._clock, self._closing))
-        self._requests = _changed(self._requests, requests, lambda rate: RequestLimit(rate, self._clock, self._closing))
+        """Replace the limits, also for threads that are already waiting. Calls must not overlap."""
+        self._upload = _replace_limit(self._upload, upload, lambda rate: ByteLimit(rate, self._clock, self._closing))
+        self._download = _replace_limit(
+            self._download, download, lambda rate: ByteLimit(rate, self._clock, self._closing)
+        )
+        self._requests = _replace_limit(
+            self._requests, requests, lambda rate: RequestLimit(rate, self._clock, self._closing)
+        )
 
     def request(self) -> None:
-        """Before each request. Raises RemoteUnavailable when the store is closed, as the next two."""
+        """Wait before a request. Like `upload` and `download`, raise RemoteUnavailable if the store is closed."""
         if (limit := self._requests) is not None:
-            limit.wait(self._waited)
+            limit.wait(self._report_delay)
 
     def upload(self, size_bytes: int) -> None:
-        """Before these bytes are sent."""
+        """Wait before sending *size_bytes*."""
         if (limit := self._upload) is not None:
-            limit.wait(size_bytes, self._waited)
+            limit.wait(size_bytes, self._report_delay)
 
     def download(self, size_bytes: int) -> None:
-        """Before these bytes are taken from the connection."""
+        """Wait before reading *size_bytes* from the connection."""
         if (limit := self._download) is not None:
-            limit.wait(size_bytes, self._waited)
+            limit.wait(size_bytes, self._report_delay)
 
-    def _waited(self, pause_ms: int) -> None:
-        for told in self.told:
-            told(pause_ms)
+    def _report_delay(self, pause_ms: int) -> None:
+        for listener in self.told:
+            listener(pause_ms)
 
     def upload_piece(self, most_bytes: int) -> int:
-        """How much to send at a time."""
+        """Return the number of bytes to send at a time."""
         return most_bytes if (limit := self._upload) is None else min(most_bytes, limit.piece_bytes)
 
     def download_piece(self, most_bytes: int) -> int:
-        """How much to receive at a time."""
+        """Return the number of bytes to receive at a time."""
         return most_bytes if (limit := self._download) is None else min(most_bytes, limit.piece_bytes)
 
     @property
     def holding_copies(self) -> str | None:
-        """The setting whose limit an upload or a request waits for at this moment."""
+        """The name of the setting that is throttling uploads or requests now, if any."""
         limits = {"remote.upload.bytes.per.second": self._upload, "remote.requests.per.second": self._requests}
         return next((name for name, limit in limits.items() if limit is not None and limit.is_holding), None)
 
@@ -228,7 +233,7 @@ class Limits:
         return any((self._upload, self._download, self._requests))
 
     def close(self) -> None:
-        """All waits end at once."""
+        """Interrupt all waits."""
         self._closing.set()
         if self._requests is not None:
             self._requests.close()
@@ -237,8 +242,8 @@ class Limits:
 Limit = TypeVar("Limit", ByteLimit, RequestLimit)
 
 
-def _changed(old: Limit | None, per_second: int | None, make: Callable[[int], Limit]) -> Limit | None:
-    """*old* when it says the same: what it has given away counts on."""
+def _replace_limit(old: Limit | None, per_second: int | None, make: Callable[[int], Limit]) -> Limit | None:
+    """Return the limit for *per_second*. An unchanged limit is reused, so that its reservations still apply."""
     if old is not None and old.per_second == per_second:
         return old
     if old is not None:

@@ -1,4 +1,4 @@
-"""JSON lines in one zstd frame: what is too long to be one document."""
+"""JSON lines in one zstd frame, for metadata that is too large for a single JSON document."""
 
 import io
 import json
@@ -10,13 +10,13 @@ import zstandard
 from tierd.base.errors import CorruptFile
 
 A_LINE = 200
-"""Rows at most: none takes long to encode, for other threads wait meanwhile."""
+"""Lines are kept short because encoding one holds the interpreter lock."""
 _LEVEL = 3
 _MAX_LINE = 64 * 1024 * 1024
 
 
 def write_lines(values: Iterable[object]) -> bytes:
-    """Any thread. *values* are taken one after the other."""
+    """Encode and compress *values*, consuming them lazily. Thread-safe."""
     out = io.BytesIO()
     compressor = zstandard.ZstdCompressor(level=_LEVEL, write_checksum=True)
     with compressor.stream_writer(out, closefd=False) as lines:
@@ -26,11 +26,11 @@ def write_lines(values: Iterable[object]) -> bytes:
 
 
 def read_lines(raw: bytes, where: str) -> Iterator[dict[str, Any]]:
-    """Raises CorruptFile, ValueError, ZstdError."""
+    """Raise CorruptFile, ValueError or ZstdError for invalid input."""
     with zstandard.ZstdDecompressor().stream_reader(raw) as plain:
         text = io.BufferedReader(plain)
         while line := text.readline(_MAX_LINE):
             value = json.loads(line)
             if not isinstance(value, dict):
-                raise CorruptFile(where, 0, "a line is no object")
+                raise CorruptFile(where, 0, "a line is not a JSON object")
             yield value

@@ -1,8 +1,8 @@
-"""The `.rsm-manifest` object: compact JSON, the commit point of a segment (LAYOUT.md).
+"""The `.rsm-manifest` object: compact JSON whose upload commits a segment (see LAYOUT.md).
 
-Its shape and key order are those of Aiven's plugin, whose reader rejects unknown fields: tierd adds nothing here
-(`extras.py` carries the rest). Unknown fields are tolerated when read. The end offset is inclusive in the JSON and
-half-open (`next_base`) in the value.
+Its fields and their order are those of Aiven's plugin. The plugin rejects unknown fields, so tierd adds none (see
+`user_metadata.py`), and ignores them when reading. The end offset is inclusive in the JSON and exclusive (`next_base`)
+in `Manifest`.
 """
 
 import json
@@ -32,7 +32,7 @@ class EpochStart:
 
 @dataclass(frozen=True, slots=True)
 class Encryption:
-    """Present when the objects are encrypted; both as the JSON has them."""
+    """The `encryption` field of an encrypted segment's manifest, with both values still encoded."""
 
     data_key: str
     """`<key id>:<base64 of the wrapped data key>`."""
@@ -45,7 +45,7 @@ class Encryption:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Manifest:
-    """A committed segment over offsets [base, next_base)."""
+    """A committed segment with offsets [base, next_base)."""
 
     topic: str
     topic_id: Uuid
@@ -54,13 +54,13 @@ class Manifest:
     base: int
     next_base: int
     largest_timestamp_ms: int | None
-    """None where Kafka writes -1: no record has a timestamp."""
+    """None if no record has a timestamp; the JSON has -1."""
     node_id: int
-    """Who wrote it (`brokerId`)."""
+    """The writer's node id (`brokerId`)."""
     written_ms: int
     """`eventTimestampMs`."""
     epochs: tuple[EpochStart, ...]
-    """Leader epochs in the segment, the first start clipped to `base`."""
+    """The segment's leader epochs. The first start offset is clamped to `base`."""
     chunks: ChunkIndex
     layout: IndexLayout
     compressed: bool = False
@@ -70,18 +70,18 @@ class Manifest:
 
     @property
     def size_bytes(self) -> int:
-        """Of the segment itself, not of the stored object."""
+        """The size of the original segment file."""
         return self.chunks.original_file_bytes
 
     @property
     def stored_bytes(self) -> int | None:
-        """Of the `.log` object when it is not the segment byte for byte."""
+        """The size of the `.log` object if it is compressed or encrypted, otherwise None."""
         plain = not self.compressed and self.encryption is None
         return None if plain else self.chunks.stored_bytes
 
 
 def encode_manifest(manifest: Manifest) -> bytes:
-    """Exactly the bytes that Aiven's plugin would write."""
+    """Return exactly the bytes that Aiven's plugin would write."""
     document: dict[str, Any] = {
         "version": VERSION,
         "chunkIndex": _chunk_index_json(manifest.chunks),
@@ -95,10 +95,8 @@ def encode_manifest(manifest: Manifest) -> bytes:
 
 
 def with_data_key(raw: bytes, data_key: str) -> bytes:
-    """The manifest *raw*, which `parse_manifest` takes and which is encrypted, with another `encryption.dataKey`.
-
-    All else stays as it is, fields that tierd does not know included.
-    """
+    """Replace `encryption.dataKey` in the valid, encrypted manifest *raw*. All other fields are kept, even unknown
+    ones."""
     document = json.loads(raw)
     document["encryption"]["dataKey"] = data_key
     return json.dumps(document, separators=(",", ":"), ensure_ascii=False).encode()
@@ -151,11 +149,11 @@ def _metadata_json(manifest: Manifest) -> dict[str, Any]:
     return metadata
 
 
-class _Part(BaseModel):
+class _JsonModel(BaseModel):
     model_config = ConfigDict(strict=True, alias_generator=to_camel)
 
 
-class _RangeJson(_Part):
+class _RangeJson(_JsonModel):
     position: int = Field(ge=0)
     size: int = Field(ge=0)
 
@@ -163,7 +161,7 @@ class _RangeJson(_Part):
         return ByteRange(self.position, self.position + self.size)
 
 
-class _LayoutJson(_Part):
+class _LayoutJson(_JsonModel):
     offset: _RangeJson
     timestamp: _RangeJson
     producer_snapshot: _RangeJson
@@ -171,7 +169,7 @@ class _LayoutJson(_Part):
     transaction: _RangeJson | None = None
 
 
-class _ChunkIndexJson(_Part):
+class _ChunkIndexJson(_JsonModel):
     type: str
     original_chunk_size: int = Field(gt=0)
     original_file_size: int = Field(ge=0)
@@ -180,27 +178,27 @@ class _ChunkIndexJson(_Part):
     transformed_chunks: str | None = None
 
 
-class _EncryptionJson(_Part):
+class _EncryptionJson(_JsonModel):
     data_key: str
     aad: str
 
 
-class _TopicPartitionJson(_Part):
+class _TopicPartitionJson(_JsonModel):
     topic: str
     partition: int = Field(ge=0)
 
 
-class _TopicIdPartitionJson(_Part):
+class _TopicIdPartitionJson(_JsonModel):
     topic_id: str
     topic_partition: _TopicPartitionJson
 
 
-class _SegmentIdJson(_Part):
+class _SegmentIdJson(_JsonModel):
     topic_id_partition: _TopicIdPartitionJson
     id: str
 
 
-class _MetadataJson(_Part):
+class _MetadataJson(_JsonModel):
     remote_log_segment_id: _SegmentIdJson
     start_offset: int = Field(ge=0)
     end_offset: int
@@ -211,7 +209,7 @@ class _MetadataJson(_Part):
     txn_idx_empty: bool | None = None
 
 
-class _ManifestJson(_Part):
+class _ManifestJson(_JsonModel):
     version: str
     chunk_index: _ChunkIndexJson
     segment_indexes: _LayoutJson
@@ -221,12 +219,12 @@ class _ManifestJson(_Part):
 
 
 def parse_manifest(raw: bytes, where: str) -> Manifest:
-    """Raises CorruptFile naming the field that is missing, of the wrong type or out of range."""
+    """Raise CorruptFile with the name of a field that is missing, has the wrong type or is out of range."""
     try:
         document = _ManifestJson.model_validate_json(raw)
         if document.version != VERSION:
-            raise CorruptFile(where, 0, f"manifest version {document.version!r}, this tierd reads {VERSION!r}")
-        return _manifest(document, where)
+            raise CorruptFile(where, 0, f"unsupported manifest version {document.version!r}, expected {VERSION!r}")
+        return _to_manifest(document, where)
     except ValidationError as error:
         first = error.errors()[0]
         raise CorruptFile(where, 0, f"{'.'.join(map(str, first['loc']))}: {first['msg']}") from error
@@ -234,11 +232,11 @@ def parse_manifest(raw: bytes, where: str) -> Manifest:
         raise CorruptFile(where, 0, str(error)) from error
 
 
-def _manifest(document: _ManifestJson, where: str) -> Manifest:
+def _to_manifest(document: _ManifestJson, where: str) -> Manifest:
     metadata = document.remote_log_segment_metadata
     identity = metadata.remote_log_segment_id.topic_id_partition
     if metadata.end_offset < metadata.start_offset:
-        raise CorruptFile(where, 0, f"offsets end at {metadata.end_offset}, before their start {metadata.start_offset}")
+        raise CorruptFile(where, 0, f"end offset {metadata.end_offset} is below start offset {metadata.start_offset}")
     encryption = document.encryption
     epochs = sorted((int(epoch), start) for epoch, start in metadata.segment_leader_epochs.items())
     layout = document.segment_indexes
@@ -253,7 +251,7 @@ def _manifest(document: _ManifestJson, where: str) -> Manifest:
         node_id=metadata.broker_id,
         written_ms=metadata.event_timestamp_ms,
         epochs=tuple(EpochStart(*entry) for entry in epochs),
-        chunks=_chunk_index(document.chunk_index, where),
+        chunks=_to_chunk_index(document.chunk_index, where),
         layout=IndexLayout(
             offset=layout.offset.value(),
             timestamp=layout.timestamp.value(),
@@ -267,7 +265,7 @@ def _manifest(document: _ManifestJson, where: str) -> Manifest:
     )
 
 
-def _chunk_index(index: _ChunkIndexJson, where: str) -> ChunkIndex:
+def _to_chunk_index(index: _ChunkIndexJson, where: str) -> ChunkIndex:
     size, chunk = index.original_file_size, index.original_chunk_size
     if index.type == "fixed" and index.transformed_chunk_size is not None:
         if index.final_transformed_chunk_size is None:
@@ -283,4 +281,4 @@ def _chunk_index(index: _ChunkIndexJson, where: str) -> ChunkIndex:
         if len(sizes) != -(-size // chunk):
             raise CorruptFile(where, 0, f"chunkIndex: {len(sizes)} stored chunks for {size} bytes in chunks of {chunk}")
         return chunks.variable_chunks(size, chunk, sizes)
-    raise CorruptFile(where, 0, f"chunkIndex.type is {index.type!r}, or its sizes are missing")
+    raise CorruptFile(where, 0, f"chunkIndex.type {index.type!r} is unknown, or its chunk sizes are missing")

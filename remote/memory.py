@@ -1,4 +1,4 @@
-"""An object store in memory, for tests: the same contract, and a hook to count requests and to make them fail."""
+"""An in-memory `ObjectStore` for tests, with hooks to count requests and to inject failures."""
 
 import itertools
 import threading
@@ -16,11 +16,11 @@ from tierd.remote.store import PART_BYTES, PIECE_BYTES, DeleteOutcome, ObjectInf
 T = TypeVar("T")
 
 Hook = Callable[[str, str], None]
-"""Called with (operation, key) and may raise. Operations are the method names, and put_part, complete."""
+"""Called with the operation (the name of the store or upload method) and the key. It may raise."""
 
 
-def _nothing(operation: str, key: str) -> None:
-    """The hook that lets everything pass."""
+def _no_op(operation: str, key: str) -> None:
+    """The default hook, which does nothing."""
 
 
 @dataclass(slots=True)
@@ -31,7 +31,7 @@ class _Object:
 
 @dataclass(slots=True)
 class MemoryUpload:
-    """Parts wait here until `complete`."""
+    """A multipart upload, which holds its parts until `complete`."""
 
     store: "MemoryStore"
     key: str
@@ -43,7 +43,7 @@ class MemoryUpload:
 
     def put_part(self, number: int, data: Buffer, *, crc32c: int) -> None:
         self.store.before("put_part", self.key)
-        self.parts[number] = _checked(self.key, data, crc32c)
+        self.parts[number] = _verify_crc(self.key, data, crc32c)
         self.store.after("put_part", self.key)
 
     def complete(self) -> ObjectInfo:
@@ -54,8 +54,8 @@ class MemoryUpload:
             raise NotFound(f"{self.key} (upload {self.upload_id})")
         if not self.parts or sorted(self.parts) != list(range(1, len(self.parts) + 1)):
             raise RequestRefused(self.key, "InvalidPart", f"parts {sorted(self.parts)} are not 1..n")
-        whole = b"".join(self.parts[n] for n in sorted(self.parts))
-        self.done = info = self.store.keep(self.key, whole, self.metadata)
+        data = b"".join(self.parts[n] for n in sorted(self.parts))
+        self.done = info = self.store.keep(self.key, data, self.metadata)
         self.store.uploads.pop(self.upload_id, None)
         self.store.after("complete", self.key)
         return info
@@ -65,11 +65,11 @@ class MemoryUpload:
 
 
 class MemoryStore:
-    """Set `before` to count or fail requests, `after` to lose the answer of one that took effect."""
+    """Set `before` to count or fail requests, and `after` to simulate a lost response to a request that succeeded."""
 
     def __init__(self, clock: Clock) -> None:
-        self.before: Hook = _nothing
-        self.after: Hook = _nothing
+        self.before: Hook = _no_op
+        self.after: Hook = _no_op
         self.uploads: dict[str, MemoryUpload] = {}
         self._clock = clock
         self._objects: dict[str, _Object] = {}
@@ -87,11 +87,11 @@ class MemoryStore:
         if_match: str | None = None,
     ) -> ObjectInfo:
         self.before("put", key)
-        body = _checked(key, data, crc32c)
+        body = _verify_crc(key, data, crc32c)
         with self._lock:
             old = self._objects.get(key)
             if if_none_match and old is not None:
-                raise PreconditionFailed(key, "the object is there already")
+                raise PreconditionFailed(key, "the object already exists")
             if if_match is not None and (old is None or old.info.etag != if_match):
                 raise PreconditionFailed(key, f"the object does not have ETag {if_match}")
             info = self._keep(key, body, metadata)
@@ -99,7 +99,7 @@ class MemoryStore:
         return info
 
     def keep(self, key: str, data: bytes, metadata: Mapping[str, str] | None) -> ObjectInfo:
-        """Store without conditions or hooks (tests also damage objects with it)."""
+        """Store an object without conditions or hooks. Tests also use this to corrupt objects."""
         with self._lock:
             return self._keep(key, data, metadata)
 
@@ -131,7 +131,9 @@ class MemoryStore:
         if if_match and found.info.etag != if_match:
             raise PreconditionFailed(key, f"the object does not have ETag {if_match}")
         if start is not None and start >= found.info.size:
-            raise RequestRefused(key, "InvalidRange", f"byte {start} of {found.info.size}")
+            raise RequestRefused(
+                key, "InvalidRange", f"position {start} is beyond the object's {found.info.size} bytes"
+            )
         self.after("get", key)
         return found.data[start:stop]
 
@@ -177,7 +179,7 @@ class MemoryStore:
     def list_uploads(self, prefix: str) -> Iterator[UploadInfo]:
         self.before("list_uploads", prefix)
         found = sorted((u.key, u.upload_id, u.started_ms) for u in self.uploads.values() if u.key.startswith(prefix))
-        yield from (UploadInfo(*facts) for facts in found)
+        yield from (UploadInfo(*upload) for upload in found)
 
     def abort_upload(self, key: str, upload_id: str) -> None:
         self.before("abort_upload", key)
@@ -188,7 +190,7 @@ class MemoryStore:
         return self._clock.now_ms()
 
     def close(self) -> None:
-        """Nothing waits here."""
+        """There is nothing to release."""
 
     def _find(self, key: str) -> _Object:
         with self._lock:
@@ -198,8 +200,8 @@ class MemoryStore:
         return found
 
 
-def _checked(key: str, data: Buffer, expected: int) -> bytes:
+def _verify_crc(key: str, data: Buffer, expected: int) -> bytes:
     body = bytes(data)
     if crc.crc32c(body) != expected:
-        raise Damaged(f"{key}: the bytes do not have the CRC-32C that was given with them")
+        raise Damaged(f"{key}: the data to upload does not match its CRC-32C")
     return body

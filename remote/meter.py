@@ -1,6 +1,6 @@
-"""Counts what is asked of the bucket, by topic and operation: requests as a provider bills them, and bytes. Any thread.
+"""Counts billable bucket requests and transferred bytes per topic and operation. Thread-safe.
 
-A request counts when it is sent, again with each retry; bytes are those of bodies.
+Every attempt counts as a request when it is sent. Only the bytes of request and response bodies are counted.
 """
 
 import functools
@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from tierd.remote.keys import OWN_FOLDER, Keys
 
 ARCHIVE = ""
-"""The topic of what belongs to none: claims, listings of the whole bucket."""
+"""The topic name under which requests for no topic are counted, such as claims and listings of the whole bucket."""
 
 _FREE = ("Delete", "Abort")
 _READS = ("Get", "Head")
@@ -19,7 +19,7 @@ _READS = ("Get", "Head")
 
 @dataclass(frozen=True, slots=True)
 class Used:
-    """By one topic with one operation."""
+    """The usage of one operation by one topic."""
 
     requests: int = 0
     sent_bytes: int = 0
@@ -34,36 +34,36 @@ class Used:
 
 
 Totals = Mapping[tuple[str, str], Used]
-"""By (topic, operation); operations as S3 calls them: PutObject."""
+"""Usage by (topic, operation). Operations have their S3 names, such as PutObject."""
 
 
 def price_class(operation: str) -> str:
-    """How S3 bills it: `write` (PUT, COPY, POST, LIST), `read` (GET and all others), `delete` (free there)."""
+    """Return the S3 price class: `write` (PUT, COPY, POST, LIST), `read` (GET, HEAD) or `delete` (free on AWS)."""
     if operation.startswith(_FREE):
         return "delete"
     return "read" if operation.startswith(_READS) else "write"
 
 
 def topic_of(keys: Keys) -> Callable[[str], str]:
-    """Whose a key is, or a prefix that is listed; ARCHIVE when it is no topic's."""
+    """Return a function that maps an object key or listing prefix to its topic, or to NO_TOPIC."""
 
     @functools.lru_cache(maxsize=10_000)
-    def of_folder(folder: str) -> str:
-        found = keys.parse_topic_folder(f"{keys.prefix}{folder}/")
-        return ARCHIVE if found is None else found[0]
+    def topic_of_folder(folder: str) -> str:
+        parsed = keys.parse_topic_folder(f"{keys.prefix}{folder}/")
+        return ARCHIVE if parsed is None else parsed[0]
 
-    def of(key: str) -> str:
+    def topic_of_key(key: str) -> str:
         path = key.removeprefix(keys.prefix)
         if not path.startswith(OWN_FOLDER):
-            return of_folder(path.partition("/")[0])
+            return topic_of_folder(path.partition("/")[0])
         parts = path.split("/")
-        return of_folder(parts[2].removesuffix(".json")) if len(parts) > 2 else ARCHIVE
+        return topic_of_folder(parts[2].removesuffix(".json")) if len(parts) > 2 else ARCHIVE
 
-    return of
+    return topic_of_key
 
 
 class Meter:
-    """What has been used since it was made."""
+    """The usage accumulated since this object was created."""
 
     def __init__(self, topic: Callable[[str], str] = lambda _: ARCHIVE) -> None:
         self._topic = topic
@@ -71,15 +71,15 @@ class Meter:
         self._used: dict[tuple[str, str], Used] = {}
 
     def sent(self, operation: str, key: str, sent_bytes: int = 0) -> None:
-        """One request about *key*, by S3's name of the operation or boto3's of the method (`put_object`)."""
+        """Count a request for *key*. *operation* is the S3 name (`PutObject`) or the boto3 name (`put_object`)."""
         self._add(operation, key, Used(1, sent_bytes))
 
     def received(self, operation: str, key: str, received_bytes: int) -> None:
-        """The body of an answer."""
+        """Count the bytes of a response body."""
         self._add(operation, key, Used(0, 0, received_bytes))
 
     def _add(self, operation: str, key: str, used: Used) -> None:
-        entry = self._topic(key), _name(operation)
+        entry = self._topic(key), _to_s3_name(operation)
         with self._lock:
             self._used[entry] = used.plus(self._used.get(entry, Used()))
 
@@ -90,6 +90,6 @@ class Meter:
 
 
 @functools.lru_cache(maxsize=100)
-def _name(operation: str) -> str:
+def _to_s3_name(operation: str) -> str:
     """`list_objects_v2` -> `ListObjectsV2`."""
     return "".join(word[:1].upper() + word[1:] for word in operation.split("_"))

@@ -1,5 +1,4 @@
-"""A store that has no requests, a directory, metered and limited as if it were S3: each call counts as the request it
-would be."""
+"""Metering and rate limits for `file:` buckets. Each call counts as the S3 request that it corresponds to."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TypeVar
@@ -13,8 +12,8 @@ from tierd.remote.store import PART_BYTES, DeleteOutcome, ObjectInfo, ObjectStor
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
-_PAGE = 1000
-"""Keys that one request lists or deletes."""
+_KEYS_PER_REQUEST = 1000
+"""The number of keys that one S3 request lists or deletes."""
 
 
 class MeteredUpload:
@@ -23,31 +22,31 @@ class MeteredUpload:
     def __init__(self, upload: Upload, key: str, asks: Callable[[str, str, int], None]) -> None:
         self._upload = upload
         self._key = key
-        self._asks = asks
+        self._charge = asks
 
     def put_part(self, number: int, data: Buffer, *, crc32c: int) -> None:
-        self._asks("UploadPart", self._key, memoryview(data).nbytes)
+        self._charge("UploadPart", self._key, memoryview(data).nbytes)
         self._upload.put_part(number, data, crc32c=crc32c)
 
     def complete(self) -> ObjectInfo:
-        self._asks("CompleteMultipartUpload", self._key, 0)
+        self._charge("CompleteMultipartUpload", self._key, 0)
         return self._upload.complete()
 
     def abort(self) -> None:
-        self._asks("AbortMultipartUpload", self._key, 0)
+        self._charge("AbortMultipartUpload", self._key, 0)
         self._upload.abort()
 
 
 class MeteredStore:
-    """The ObjectStore *plain*, its calls metered."""
+    """Wraps the store *plain* to meter and rate-limit its calls."""
 
     def __init__(self, plain: ObjectStore, meter: Meter, limits: Limits | None = None) -> None:
         self.plain = plain
         self._meter = meter
         self._limits = limits or Limits(SystemClock())
 
-    def _asks(self, operation: str, key: str, size_bytes: int = 0) -> None:
-        """A request is about to be sent, *size_bytes* with it."""
+    def _charge(self, operation: str, key: str, size_bytes: int = 0) -> None:
+        """Wait for the rate limits, then count a request with a body of *size_bytes*."""
         self._limits.request()
         self._limits.upload(size_bytes)
         self._meter.sent(operation, key, size_bytes)
@@ -62,7 +61,7 @@ class MeteredStore:
         if_none_match: bool = False,
         if_match: str | None = None,
     ) -> ObjectInfo:
-        self._asks("PutObject", key, memoryview(data).nbytes)
+        self._charge("PutObject", key, memoryview(data).nbytes)
         return self.plain.put(
             key, data, crc32c=crc32c, metadata=metadata, if_none_match=if_none_match, if_match=if_match
         )
@@ -70,11 +69,11 @@ class MeteredStore:
     def begin_upload(
         self, key: str, metadata: Mapping[str, str] | None = None, *, part_bytes: int = PART_BYTES
     ) -> MeteredUpload:
-        self._asks("CreateMultipartUpload", key)
-        return MeteredUpload(self.plain.begin_upload(key, metadata, part_bytes=part_bytes), key, self._asks)
+        self._charge("CreateMultipartUpload", key)
+        return MeteredUpload(self.plain.begin_upload(key, metadata, part_bytes=part_bytes), key, self._charge)
 
     def get(self, key: str, start: int | None = None, stop: int | None = None, *, if_match: str | None = None) -> bytes:
-        self._asks("GetObject", key)
+        self._charge("GetObject", key)
         body = self.plain.get(key, start, stop, if_match=if_match)
         self._limits.download(len(body))
         self._meter.received("GetObject", key, len(body))
@@ -84,7 +83,7 @@ class MeteredStore:
         self, key: str, start: int, stop: int, use: Callable[[Iterator[bytes]], Result], *, if_match: str | None = None
     ) -> Result:
         def metered(pieces: Iterator[bytes]) -> Result:
-            self._asks("GetObject", key)
+            self._charge("GetObject", key)
             return use(self._received(key, pieces))
 
         return self.plain.pieces(key, start, stop, metered, if_match=if_match)
@@ -96,14 +95,14 @@ class MeteredStore:
             yield piece
 
     def get_with_info(self, key: str) -> tuple[ObjectInfo, bytes]:
-        self._asks("GetObject", key)
+        self._charge("GetObject", key)
         info, body = self.plain.get_with_info(key)
         self._limits.download(len(body))
         self._meter.received("GetObject", key, len(body))
         return info, body
 
     def head(self, key: str) -> ObjectInfo:
-        self._asks("HeadObject", key)
+        self._charge("HeadObject", key)
         return self.plain.head(key)
 
     def list(self, prefix: str, start_after: str | None = None) -> Iterator[ObjectInfo]:
@@ -113,15 +112,15 @@ class MeteredStore:
         return self._pages("ListObjectsV2", prefix, self.plain.list_folders(prefix))
 
     def delete(self, keys: Sequence[str]) -> tuple[DeleteOutcome, ...]:
-        for at in range(0, len(keys), _PAGE):
-            self._asks("DeleteObjects", keys[at])
+        for at in range(0, len(keys), _KEYS_PER_REQUEST):
+            self._charge("DeleteObjects", keys[at])
         return self.plain.delete(keys)
 
     def list_uploads(self, prefix: str) -> Iterator[UploadInfo]:
         return self._pages("ListMultipartUploads", prefix, self.plain.list_uploads(prefix))
 
     def abort_upload(self, key: str, upload_id: str) -> None:
-        self._asks("AbortMultipartUpload", key)
+        self._charge("AbortMultipartUpload", key)
         self.plain.abort_upload(key, upload_id)
 
     def now_ms(self) -> int | None:
@@ -132,8 +131,8 @@ class MeteredStore:
         self.plain.close()
 
     def _pages(self, operation: str, prefix: str, items: Iterator[Item]) -> Iterator[Item]:
-        self._asks(operation, prefix)
+        self._charge(operation, prefix)
         for number, item in enumerate(items):
-            if number and number % _PAGE == 0:
-                self._asks(operation, prefix)
+            if number and number % _KEYS_PER_REQUEST == 0:
+                self._charge(operation, prefix)
             yield item

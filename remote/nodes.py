@@ -1,4 +1,4 @@
-"""What each tierd beside a Kafka cluster says of itself: `tierd/nodes/<node id>.json`. Only people need it."""
+"""Node reports: the status that each watch mode instance publishes for operators in `tierd/nodes/<node id>.json`."""
 
 import logging
 from collections.abc import Iterator
@@ -16,21 +16,21 @@ log = logging.getLogger(__name__)
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeReport:
     node: int
-    """Id of the Kafka broker beside which it runs."""
+    """The id of the watched Kafka broker."""
     host: str
     tierd: str
-    """Its version."""
+    """The tierd version."""
     written_ms: int
-    """By its own clock."""
+    """The time of the report on the instance's own clock."""
     partitions: int
-    """Those that it archives: the broker leads them, and something of them has closed."""
+    """The number of partitions being archived: those that the broker leads and that have a closed segment."""
     waiting_segments: int
-    """Closed, and not in the bucket."""
+    """The number of closed segments that are not in the bucket yet."""
     waiting_bytes: int
     oldest_waiting_ms: int | None
-    """When the oldest of them was written last."""
+    """The modification time of the oldest waiting segment."""
     only_here_bytes: int
-    """Of segments that Kafka has deleted and the bucket does not have."""
+    """The size of the pinned segments that Kafka has deleted and that are not in the bucket yet."""
     trouble: str | None = None
 
 
@@ -38,17 +38,16 @@ NODE = Document(NodeReport)
 
 
 def put_node(store: ObjectStore, keys: Keys, report: NodeReport) -> None:
-    """Raises RemoteUnavailable."""
     NODE.put(store, keys.node(report.node), report)
 
 
 def read_nodes(store: ObjectStore, keys: Keys) -> Iterator[NodeReport]:
-    """All that there are and that can be read. Raises RemoteUnavailable."""
+    """Yield every readable report. Raise RemoteUnavailable."""
     for info in store.list(keys.nodes_folder):
         if isinstance(keys.parse(info.key), NodeKey):
             try:
                 yield NODE.get(store, info.key)[0]
             except NotFound:
-                continue  # somebody has removed it meanwhile
+                continue  # deleted since the listing
             except CorruptFile as error:  # the next report replaces it
-                log.warning("what a tierd says of itself cannot be read: %s", error)
+                log.warning("skipping an unreadable node report: %s", error)

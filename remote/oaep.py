@@ -1,6 +1,6 @@
-"""How a data key is wrapped: RSA-OAEP with SHA3-512 as hash and in MGF1, empty label (LAYOUT.md, "Chunks").
+"""Data key wrapping: RSA-OAEP with SHA3-512 as the hash and in MGF1, and an empty label.
 
-This is what Aiven's plugin does. It is written out because `cryptography` refuses OAEP with this hash.
+Aiven's plugin uses this scheme. It is implemented here because `cryptography` does not support OAEP with this hash.
 """
 
 import hashlib
@@ -15,7 +15,7 @@ _NO_LABEL = hashlib.sha3_512(b"").digest()
 
 
 def wrap(key: RSAPublicNumbers, message: bytes) -> bytes:
-    """Raises ValueError when the modulus is too small for *message*."""
+    """Raise ValueError if the modulus is too small for *message*."""
     size = _size(key)
     padding = size - 2 * HASH_BYTES - 2 - len(message)
     if padding < 0:
@@ -28,23 +28,23 @@ def wrap(key: RSAPublicNumbers, message: bytes) -> bytes:
 
 
 def unwrap(key: RSAPrivateNumbers, wrapped: bytes) -> bytes:
-    """Raises ValueError, always with the same words: what exactly is wrong is nobody's business."""
+    """Raise ValueError on failure. The message is always the same, so that it cannot serve as a padding oracle."""
     size = _size(key.public_numbers)
     number = int.from_bytes(wrapped, "big")
     if len(wrapped) != size or number >= key.public_numbers.n:
-        raise ValueError("it does not unwrap with this key")
+        raise ValueError("cannot be unwrapped with this key")
     block = _power(key, number).to_bytes(size, "big")
     seed = _xor(block[1 : 1 + HASH_BYTES], _mask(block[1 + HASH_BYTES :], HASH_BYTES))
     data = _xor(block[1 + HASH_BYTES :], _mask(seed, size - 1 - HASH_BYTES))
     padded = data[HASH_BYTES:].lstrip(b"\x00")
     same_label = hmac.compare_digest(data[:HASH_BYTES], _NO_LABEL)
     if block[0] or not same_label or padded[:1] != b"\x01":
-        raise ValueError("it does not unwrap with this key")
+        raise ValueError("cannot be unwrapped with this key")
     return padded[1:]
 
 
 def _power(key: RSAPrivateNumbers, number: int) -> int:
-    """number ** d mod n by the Chinese remainders, blinded: how long it takes says nothing about the key."""
+    """Compute number ** d mod n with the Chinese remainder theorem, blinded so that timing does not reveal the key."""
     n, e = key.public_numbers.n, key.public_numbers.e
     blind = secrets.randbelow(n - 2) + 2
     hidden = number * pow(blind, e, n) % n
@@ -54,13 +54,13 @@ def _power(key: RSAPrivateNumbers, number: int) -> int:
 
 
 def _mask(seed: bytes, length: int) -> bytes:
-    """MGF1."""
+    """The mask generation function MGF1."""
     blocks = -(-length // HASH_BYTES)
     return b"".join(hashlib.sha3_512(seed + number.to_bytes(4, "big")).digest() for number in range(blocks))[:length]
 
 
-def _xor(one: bytes, other: bytes) -> bytes:
-    return (int.from_bytes(one, "big") ^ int.from_bytes(other, "big")).to_bytes(len(one), "big")
+def _xor(left: bytes, right: bytes) -> bytes:
+    return (int.from_bytes(left, "big") ^ int.from_bytes(right, "big")).to_bytes(len(left), "big")
 
 
 def _size(key: RSAPublicNumbers) -> int:

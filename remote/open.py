@@ -1,4 +1,4 @@
-"""From a remote URL to a store and the keys under its prefix."""
+"""Creates the `ObjectStore` for a bucket URL."""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,14 +21,14 @@ _DIRECTORY_BUCKET = "--x-s3"
 
 @dataclass(frozen=True, slots=True)
 class Location:
-    """A remote URL taken apart."""
+    """A parsed bucket URL."""
 
     scheme: str
     """`s3` or `file`."""
     bucket: str
-    """Bucket name, or directory."""
+    """The bucket name, or the directory of a `file:` URL."""
     prefix: str
-    """Put before each key as it is."""
+    """Prepended unchanged to every key."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,13 +39,13 @@ class Bucket:
     keys: Keys
     url: str
     ring: KeyRing = NO_KEYS
-    """Of those who read or write segments; see `keyring.load_ring`."""
+    """Set by callers that read or write segments; see `keyring.load_key_ring`."""
     limits: Limits | None = None
-    """Those that the store keeps to, where somebody asks about them."""
+    """The store's rate limits, set by callers that inspect or change them."""
 
 
 def parse_location(url: str) -> Location:
-    """`s3://BUCKET/PREFIX` or `file:DIR` (absolute: `config.places` has seen to that). Raises Usage."""
+    """Parse `s3://BUCKET/PREFIX` or `file:DIR`, where DIR has already been made absolute. Raise UsageError."""
     scheme, colon, rest = url.partition(":")
     if scheme == "s3" and rest.startswith("//"):
         bucket, _, prefix = rest[2:].partition("/")
@@ -53,18 +53,16 @@ def parse_location(url: str) -> Location:
             return Location("s3", bucket, prefix)
     if scheme == "file" and colon and rest:
         return Location("file", rest, "")
-    raise Usage(f"{url!r} is not a bucket: write s3://BUCKET/PREFIX/ or file:DIR")
+    raise Usage(f"{url!r} is not a bucket URL: use s3://BUCKET/PREFIX/ or file:DIR")
 
 
 def limits_of(settings: Remote, clock: Clock) -> Limits:
-    """Of one store, as the settings have them."""
     limits = Limits(clock)
     change_limits(limits, settings)
     return limits
 
 
 def change_limits(limits: Limits, settings: Remote) -> None:
-    """What the settings say counts from now on."""
     limits.change(
         upload=settings.upload_per_second,
         download=settings.download_per_second,
@@ -81,8 +79,10 @@ def open_store(
     meter: Meter | None = None,
     limits: Limits | None = None,
 ) -> Bucket:
-    """Without *limits* those of the settings. Nothing is asked of the bucket yet; the first request shows whether it
-    answers. An S3 store probes the server before its first write. Raises Usage for a bad URL."""
+    """Create the store for *url* without sending a request. Raise UsageError for an invalid URL.
+
+    *limits* defaults to those in *settings*. An S3 store probes the server's capabilities before its first write.
+    """
     location = parse_location(url)
     limits = limits or limits_of(settings, clock)
     keys = Keys(location.prefix)
@@ -92,7 +92,7 @@ def open_store(
         if meter is not None or limits.any:
             store = MeteredStore(store, meter or Meter(), limits)
     else:
-        from tierd.remote.probe import Prober  # boto3: a third of a second, for those who need it
+        from tierd.remote.probe import Prober  # imported lazily, because boto3 takes 0.3 s to load
         from tierd.remote.s3 import S3Options, S3Store
 
         if location.bucket.endswith(_DIRECTORY_BUCKET):

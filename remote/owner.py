@@ -1,7 +1,7 @@
-"""Claims: which run may write to the bucket (LAYOUT.md, "One writer").
+"""Claims: the fencing records that decide which run may write to the bucket (LAYOUT.md, "Claims and fencing").
 
-An epoch is claimed once, by creating `tierd/owner/<epoch>.json`. A claim above the own epoch means that this run has
-lost the bucket. A run goes on from a claim of its own holder; a foreign holder's newest claim refuses the start.
+An epoch is claimed once, by creating `tierd/owner/<epoch>.json`. A claim of a higher epoch fences the run. A new run
+may succeed a claim of the same holder, but refuses to start if the newest claim has another holder.
 """
 
 from collections.abc import Iterable, Mapping
@@ -18,49 +18,49 @@ from tierd.remote.store import ObjectStore
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Holder:
-    """Which data directory on which host. A copied directory differs in inode, a moved disk in machine id."""
+    """Identifies a data directory on a host. A copied directory has a new inode, and a moved disk a new machine id."""
 
     directory_id: str
     machine_id: str
     inode: int
-    """Of the first data directory."""
+    """The inode of the first data directory."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TopicStart:
-    """Where a topic's partitions began in a run."""
+    """The offsets at which a run started to append to a topic's partitions."""
 
     topic: str
     topic_id: Id
     first_append: Mapping[int, int]
-    """Partition -> offset of the run's first append; a partition that is missing here starts at 0."""
+    """The offset of the run's first append, by partition. A partition that is not listed starts at 0."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class OwnerClaim:
-    """The body of a claim."""
+    """The content of a claim object."""
 
     epoch: int
     incarnation: Id
-    """Random for each start of the daemon."""
+    """A random id for each start of the daemon."""
     holder: Holder
     host: str
     claimed_ms: int
     topics: tuple[TopicStart, ...] = field(default=())
-    """Every topic of registry and bucket, offline ones too."""
+    """Every topic in the registry or the bucket, including offline ones."""
 
     def first_append(self, part: PartitionId) -> int | None:
-        """Where this run's records of a partition start; None when the claim does not name the topic."""
-        firsts = self._firsts.get(part.topic_id)
+        """Return the offset of this run's first append to a partition, or None if the claim does not list the topic."""
+        firsts = self._first_appends_by_topic.get(part.topic_id)
         return None if firsts is None else firsts.get(part.partition, 0)
 
     @cached_property
-    def _firsts(self) -> Mapping[Uuid, Mapping[int, int]]:
-        """By topic: each partition of a bucket asks."""
+    def _first_appends_by_topic(self) -> Mapping[Uuid, Mapping[int, int]]:
+        """Indexed by topic id, because `first_append` is called for every partition in the bucket."""
         return {topic.topic_id: topic.first_append for topic in self.topics}
 
     def describe(self) -> str:
-        """For messages: who and when."""
+        """Describe the holder and time of the claim for messages."""
         when = utc(self.claimed_ms)
         return f"epoch {self.epoch}, host {self.host}, directory {self.holder.directory_id}, at {when}"
 
@@ -69,25 +69,25 @@ CLAIM = Document(OwnerClaim)
 
 
 def next_epoch(claimed: Iterable[int], own_last: int | None, local: Iterable[int]) -> int:
-    """1 + the largest of the bucket's claims, the last one of this state directory and the local checkpoints'."""
+    """Return the epoch after all those in the bucket's claims, this state directory and the local checkpoints."""
     known = [*claimed, *local, -1 if own_last is None else own_last]
     return 1 + max(known)
 
 
 def is_foreign(claim: OwnerClaim, holder: Holder) -> bool:
-    """True when another data directory, or a copy of ours, made *claim*."""
+    """Return whether *claim* was made by another data directory, which includes a copy of this one."""
     return claim.holder != holder
 
 
 def claimed_epochs(store: ObjectStore, keys: Keys, after: int | None = None) -> list[int]:
-    """Epochs with a claim (above *after*), ascending."""
+    """Return the claimed epochs above *after*, in ascending order."""
     start_after = None if after is None else keys.owner(after)
-    found = (keys.parse(info.key) for info in store.list(keys.owner_folder, start_after=start_after))
-    return sorted(key.epoch for key in found if isinstance(key, OwnerKey) and (after is None or key.epoch > after))
+    parsed = (keys.parse(info.key) for info in store.list(keys.owner_folder, start_after=start_after))
+    return sorted(key.epoch for key in parsed if isinstance(key, OwnerKey) and (after is None or key.epoch > after))
 
 
 def read_claim(store: ObjectStore, keys: Keys, epoch: int) -> OwnerClaim | None:
-    """The claim of *epoch*; None when there is none (any more)."""
+    """Return None if *epoch* has no claim."""
     try:
         return CLAIM.get(store, keys.owner(epoch))[0]
     except NotFound:
@@ -95,7 +95,7 @@ def read_claim(store: ObjectStore, keys: Keys, epoch: int) -> OwnerClaim | None:
 
 
 def newest_claim(store: ObjectStore, keys: Keys) -> OwnerClaim | None:
-    """The claim that counts now; None in a bucket that nobody ever claimed."""
+    """Return the current claim, or None if the bucket was never claimed."""
     for epoch in reversed(claimed_epochs(store, keys)):
         claim = read_claim(store, keys, epoch)
         if claim is not None:
@@ -104,7 +104,10 @@ def newest_claim(store: ObjectStore, keys: Keys) -> OwnerClaim | None:
 
 
 def require_newest(store: ObjectStore, keys: Keys, epoch: int) -> None:
-    """Before each batch of evictions or deletes and each CAS: raises ClaimLost after a later claim. One LIST."""
+    """Raise ClaimLost if a later epoch is claimed. This costs one LIST.
+
+    Call it before each batch of evictions or deletions, and before each compare-and-swap.
+    """
     later = claimed_epochs(store, keys, after=epoch)
     if later:
         claim = read_claim(store, keys, later[-1])
@@ -112,9 +115,10 @@ def require_newest(store: ObjectStore, keys: Keys, epoch: int) -> None:
 
 
 def put_claim(store: ObjectStore, keys: Keys, claim: OwnerClaim) -> None:
-    """Claim the epoch. Repeating it for the same incarnation is fine.
+    """Claim an epoch. This is idempotent for the same incarnation.
 
-    Raises EpochTaken when another run has it: look at the newest claim again, then try the next epoch.
+    Raise EpochTaken if another run has claimed it. The caller should then check the newest claim and try the next
+    epoch.
     """
     key = keys.owner(claim.epoch)
     try:
@@ -122,4 +126,6 @@ def put_claim(store: ObjectStore, keys: Keys, claim: OwnerClaim) -> None:
     except PreconditionFailed as taken:
         other = read_claim(store, keys, claim.epoch)
         if other is None or other.incarnation != claim.incarnation:
-            raise EpochTaken(claim.epoch, "just gone" if other is None else other.describe()) from taken
+            raise EpochTaken(
+                claim.epoch, "its claim was just deleted" if other is None else other.describe()
+            ) from taken

@@ -1,6 +1,7 @@
-"""The entries of a head, and the pages into which older ones are folded: a head stays small however long its log is.
+"""Head entries, and the pages that hold the older ones so that a head stays small for a log of any length.
 
-A page is written once, before the head that names it (LAYOUT.md, "Pages"). Pure.
+A page is immutable, and is written before the head that refers to it (LAYOUT.md, "Head pages"). This module does no
+I/O.
 """
 
 import hashlib
@@ -17,21 +18,21 @@ from tierd.remote.documents import Document, Id
 from tierd.remote.manifest import EpochStart
 
 A_PAGE = 1_000
-"""Entries at most; a head has fewer than that of its own."""
+"""The head object itself always holds fewer entries than this."""
 _MAX_BYTES = 64 * 1024 * 1024
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HeadEntry:
-    """A committed segment over offsets [base, next_base), with what a reader needs to do without its manifest."""
+    """A committed segment with offsets [base, next_base), and the fields needed to read it without its manifest."""
 
     base: int
     next_base: int
     segment_id: Id
     size_bytes: int
-    """Of the segment; 0: the range is empty and no object exists."""
+    """The size of the segment. 0 means that the range has no records and no objects."""
     index_sizes: tuple[int, ...]
-    """Stored sizes of the parts of `.indexes` in their order, four or five; empty for an empty range."""
+    """The stored sizes of the four or five files in `.indexes`, in order. Empty for a range without records."""
     largest_timestamp_ms: int | None = None
     largest_timestamp_offset: int | None = None
     append_ms: int | None = None
@@ -40,21 +41,21 @@ class HeadEntry:
     indexes_crc: int | None = None
     epochs: tuple[EpochStart, ...] = ()
     stored_bytes: int | None = None
-    """Of the `.log` object when it is compressed or encrypted: then the manifest is needed to read it."""
+    """The size of the `.log` object if it is compressed or encrypted. Reading it then requires the manifest."""
     key_id: str | None = None
-    """The key under which its objects are encrypted."""
+    """The id of the key that encrypts the segment."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Page:
-    """What a head says of the entries over offsets [start, stop)."""
+    """A head's reference to the page with the entries for offsets [start, stop)."""
 
     start: int
     stop: int
     entries: int
     page_id: Id
     sha256: str
-    """Of the page's JSON."""
+    """The digest of the page's uncompressed JSON."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,42 +69,46 @@ _CONTENT = Document(_Content)
 def fold(
     entries: Sequence[HeadEntry], old: Sequence[Page], new_id: Callable[[], Uuid]
 ) -> Iterator[tuple[Page, bytes | None]]:
-    """The pages of all but the newest *entries*, each with its object; None for one of *old* that is still right.
+    """Yield the pages for all but the newest *entries*, each with its bytes, or with None if it is unchanged in *old*.
 
-    Pages end where the old ones did, so that retention or a new key changes none but those that it touches.
+    Old page boundaries are kept, so that retention or key rotation rewrites only the pages that it affects.
     """
-    known, at = {page.sha256: page for page in old}, 0
+    old_by_digest, position = {page.sha256: page for page in old}, 0
     ends = [_index(entries, page.stop) for page in old]
     newest = len(entries) - max(ends, default=0)
     for end in (*ends, len(entries) - newest % A_PAGE):
-        while at < end:
-            some = tuple(entries[at : min(end, at + A_PAGE)])
-            at += len(some)
-            plain = _CONTENT.encode(_Content(some))
+        while position < end:
+            page_entries = tuple(entries[position : min(end, position + A_PAGE)])
+            position += len(page_entries)
+            plain = _CONTENT.encode(_Content(page_entries))
             digest = hashlib.sha256(plain).hexdigest()
-            if digest in known:
-                yield known[digest], None
+            if digest in old_by_digest:
+                yield old_by_digest[digest], None
             else:
                 page = Page(
-                    start=some[0].base, stop=some[-1].next_base, entries=len(some), page_id=new_id(), sha256=digest
+                    start=page_entries[0].base,
+                    stop=page_entries[-1].next_base,
+                    entries=len(page_entries),
+                    page_id=new_id(),
+                    sha256=digest,
                 )
                 yield page, zstandard.compress(plain)
 
 
 def parse_page(raw: bytes, page: Page, where: str) -> tuple[HeadEntry, ...]:
-    """Raises CorruptFile, NewerFormat."""
+    """Raise CorruptFile or NewerFormat."""
     try:
         with zstandard.ZstdDecompressor().stream_reader(raw) as reader:
             plain = reader.read(_MAX_BYTES)
     except zstandard.ZstdError as error:
-        raise CorruptFile(where, 0, f"no zstd frame: {error}") from error
+        raise CorruptFile(where, 0, f"invalid zstd frame: {error}") from error
     if hashlib.sha256(plain).hexdigest() != page.sha256:
-        raise CorruptFile(where, 0, "it is not the page that its head names")
+        raise CorruptFile(where, 0, "the page's SHA-256 differs from the one in its head")
     return _CONTENT.parse(plain, where).entries
 
 
 def by_page(entries: tuple[HeadEntry, ...], pages: Sequence[Page]) -> dict[Page, tuple[HeadEntry, ...]]:
-    """*entries*: all of a head that has these *pages*."""
+    """Map each of a head's *pages* to its slice of *entries*, the head's complete list."""
     ends = accumulate(page.entries for page in pages)
     return {page: entries[end - page.entries : end] for page, end in zip(pages, ends, strict=True)}
 

@@ -71,7 +71,7 @@ class ProbeReport:
     part_checksums: bool
     """CRC-32C of parts and of the whole multipart object."""
     deletes: bool = True
-    """What was written may be deleted."""
+    """Objects may be deleted."""
 
     @property
     def one_writer(self) -> bool:
@@ -80,7 +80,7 @@ class ProbeReport:
 
     @property
     def usable(self) -> bool:
-        """False: tierd cannot read from this bucket."""
+        """Whether tierd can read from this bucket."""
         return self.ranges
 
     def table(self) -> list[tuple[str, bool, str]]:

@@ -1,4 +1,4 @@
-"""Half-open byte ranges; turned inclusive only where HTTP is written."""
+"""Half-open byte ranges, and their conversion to HTTP's inclusive `Range` header."""
 
 from dataclasses import dataclass
 
@@ -16,12 +16,12 @@ class ByteRange:
 
 
 def http_range(start: int | None, stop: int | None) -> str | None:
-    """The `Range` header of bytes [start, stop); None asks for the whole object. HTTP cannot say an empty range."""
+    """Return the `Range` header for bytes [start, stop), or None for the whole object. An empty range is invalid."""
     if start is None and stop is None:
         return None
     first = start or 0
     if stop is None:
         return f"bytes={first}-"
     if stop <= first:
-        raise ValueError(f"an empty byte range: [{first}, {stop})")
+        raise ValueError(f"empty byte range [{first}, {stop})")
     return f"bytes={first}-{stop - 1}"

@@ -1,4 +1,4 @@
-"""A store that refuses to write, whatever asks for it: archive, restore and verify only read."""
+"""A store wrapper that rejects all writes. It protects the bucket in archive mode, `restore` and `verify`."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TypeVar
@@ -12,18 +12,18 @@ T = TypeVar("T")
 
 
 class WriteRefused(TierdError):
-    """Something wanted to change a bucket that is only read; a bug of ours."""
+    """A write to a read-only bucket was attempted. This is a bug in tierd."""
 
 
 class ReadOnlyStore:
-    """The ObjectStore *plain*; nothing that changes it gets through."""
+    """Forwards reads to the store *plain*, and raises an error for every write."""
 
     def __init__(self, plain: ObjectStore) -> None:
         self.plain = plain
 
     def refused(self, what: str) -> TierdError:
-        """The error of a write."""
-        return WriteRefused(f"{what}: this bucket is only read")
+        """Return the error to raise for a write to *what*."""
+        return WriteRefused(f"{what}: cannot write, because the bucket is opened read-only")
 
     def put(
         self,

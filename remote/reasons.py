@@ -1,55 +1,55 @@
-"""Every reason that tierd gives for what it does not do with a segment, and what to do about each.
+"""The reasons why a segment is not uploaded, evicted or deleted, and the remedy for each.
 
-One place: `tierd status` shows the reasons (`view.Waiting`), `tierd why` what to do, too. Who gives a new one adds it
-here; a test looks for each.
+`tierd status` shows the reason (`views.Waiting`), and `tierd why` also shows the remedy. A test checks that every
+reason in the code is listed here.
 """
 
 from collections.abc import Mapping
 from types import MappingProxyType
 
-NOTHING = "nothing: it goes on by itself"
+NOTHING = "no action needed"
 
 NEXT_STEPS: Mapping[str, str] = MappingProxyType(
     {
-        # a segment is not copied
-        "active": "nothing: it is copied once it is closed, at segment.bytes, segment.ms or tierd.archive.max.age.ms; "
-        "`tierd copy --roll` closes it now",
-        "unflushed": "nothing: it is flushed in a moment; if this stays, the disk is slow or failing: see the log",
-        "passed": "nothing: total retention lets it go in a moment, and what follows is copied then",
-        "pinned": "end the transaction: let its producer commit or abort, or abort it with kafka-transactions.sh; at "
-        "its transaction.timeout.ms its coordinator aborts it, if it has one",
+        # Why a segment is not uploaded
+        "active": "no action needed: it is copied when it rolls (segment.bytes, segment.ms or "
+        "tierd.archive.max.age.ms); `tierd copy --roll` rolls it now",
+        "unflushed": "no action needed: it will be flushed shortly; if this persists, check the log for disk errors",
+        "passed": "no action needed: it has expired and will be deleted shortly; later segments are copied then",
+        "pinned": "end the transaction: commit or abort it in its producer, or abort it with kafka-transactions.sh; "
+        "its coordinator, if it has one, aborts it after transaction.timeout.ms",
         "cleaning": NOTHING,
-        "uncleaned": "nothing, or let it wait less long: max.compaction.lag.ms, tierd.archive.max.age.ms of the topic",
-        "lag": "nothing, or let it wait less long: tierd.copy.lag.ms of the topic",
+        "uncleaned": "wait for compaction, or lower the topic's max.compaction.lag.ms or tierd.archive.max.age.ms",
+        "lag": "wait, or lower the topic's tierd.copy.lag.ms",
         "copying": NOTHING,
-        "quota": "nothing, or raise that limit; `tierd config reload` takes it over",
-        "hung": "look whether the bucket answers; remote.request.timeout.ms ends a request, which is then sent again",
-        "retrying": "see to what the error says; it is tried again by itself, and by `tierd copy` at once",
+        "quota": "wait, or raise the rate limit and run `tierd config reload`",
+        "hung": "check that the bucket is reachable; the request is retried after remote.request.timeout.ms",
+        "retrying": "fix the reported error; the upload is retried automatically, or immediately by `tierd copy`",
         "claim": "pending: correct the error that is shown; the claim is retried automatically. Lost: stop this tierd, "
-        "another one owns the bucket",
-        "untiered": "set remote.storage.enable=true for the topic, in a tierd that has a bucket (--remote)",
-        "internal": "nothing: these never go to the bucket, but what groups have committed does, as group files",
-        "paused": "see to what stops it: `tierd resume` lets all go on, remote.log.copy.disable=false a topic",
-        "unknown": "ask again when tierd runs (`tierd serve`) and the bucket has answered",
-        "lost": "see `tierd gaps list`: put the object back, or accept the loss with `tierd gaps accept`; what the disk"
-        " has is copied again by itself",
-        "dropped": "nothing brings them back (`tierd gaps list` has all of them): more disk keeps what comes",
-        "offline": "mend the disk and start tierd again; for one that will not come back: `tierd serve --lost DIR`",
+        "because another instance owns the bucket",
+        "untiered": "set remote.storage.enable=true for the topic, and run tierd with a bucket (--remote)",
+        "internal": "no action needed: internal topics are never uploaded; committed offsets are backed up separately",
+        "paused": "run `tierd resume`, or set remote.log.copy.disable=false for the topic",
+        "unknown": "try again when tierd is running (`tierd serve`) and has reached the bucket",
+        "lost": "see `tierd gaps list`: restore the object, or accept the loss with `tierd gaps accept`; data that is "
+        "still on the local disk is uploaded again automatically",
+        "dropped": "these records cannot be recovered (see `tierd gaps list`); add disk space to prevent further loss",
+        "offline": "repair the disk and restart tierd; if the disk is permanently lost, run `tierd serve --lost DIR`",
         "unarchived": "correct the cause that is named; archiving resumes without a restart unless stated otherwise",
-        "read-only": "give the partition's directory its partition.metadata back, then start tierd again",
-        # a copied segment is still on the disk
-        "kept": "nothing, or change the limit that is named; `tierd evict` drops from the disk all that the bucket has",
-        "due": "nothing: it goes at the next look, every log.retention.check.interval.ms",
+        "read-only": "restore the partition.metadata file in the partition's directory, then restart tierd",
+        # Why an uploaded segment is still on the local disk
+        "kept": "wait, or lower the limit shown; `tierd evict` deletes the local files of all uploaded segments now",
+        "due": "no action needed: it is deleted at the next retention check (log.retention.check.interval.ms)",
         "clock": "correct the clock (NTP); evictions and deletes resume when it agrees with the server's. With a "
         "file: bucket, restart tierd if the clock was corrected after the start",
-        # a segment is still in the bucket
-        "within limits": "nothing, or change the limit that is named",
-        "delayed": "nothing: released data stays for tierd.delete.delay.ms, in case it was a mistake",
-        "refused": "let this tierd delete there (lock, retention period, policy); it tries again by itself",
+        # Why a segment is still in the bucket
+        "within limits": "wait, or lower the limit shown",
+        "delayed": "no action needed: expired data is kept for tierd.delete.delay.ms, in case it was a mistake",
+        "refused": "allow the deletion (check Object Lock and the bucket policy); it is retried automatically",
     }
 )
 
 
 def next_step(reason: str) -> str:
-    """What to do about *reason*."""
+    """Return the remedy for *reason*."""
     return NEXT_STEPS.get(reason, NOTHING)

@@ -1,7 +1,7 @@
-"""Takes renewed credentials and certificates up while requests go on: watches the files that they come from.
+"""Reloads S3 credentials and CA certificates when their files change, without interrupting requests.
 
-Directories are watched, not files: a file that is replaced by renaming another one over it is a new file. Events only
-wake; whether something changed is seen by looking. Own threads.
+The parent directories are watched, because a file that is replaced by a rename is a new file. An event only triggers a
+check; a change is detected by comparing stat results. This runs in its own threads.
 """
 
 import logging
@@ -19,33 +19,33 @@ from tierd.base.clock import Clock, SystemClock
 from tierd.base.errors import TierdError
 
 if TYPE_CHECKING:
-    from tierd.remote.s3_client import S3Options  # slow to import, and the broker needs none
+    from tierd.remote.s3_client import S3Options  # slow to import, and the broker does not need it
 
 log = logging.getLogger(__name__)
 
 QUIET_S = 0.3
-"""After the last event; a program may write its file in several steps."""
+"""The delay after the last event, because a program may write its file in several steps."""
 
 AGAIN_MS = 60_000
-"""Credentials that are refused are asked for anew at most so often."""
+"""The minimum interval between reloads that are triggered only by refused requests."""
 
 Signature = tuple[tuple[int, int, int] | None, ...]
 
 
 def files_of(options: "S3Options", environment: Mapping[str, str]) -> list[Path]:
-    """The files that credentials and certificates come from. Those that are not there yet count, too."""
-    found: list[Path] = []
+    """Return the files that credentials and certificates may be read from, including ones that do not exist yet."""
+    files: list[Path] = []
     if options.access_key_id is None and not ("AWS_ACCESS_KEY_ID" in environment and options.profile is None):
-        found += [
+        files += [
             _expand_home(environment.get("AWS_SHARED_CREDENTIALS_FILE") or "~/.aws/credentials"),
             _expand_home(environment.get("AWS_CONFIG_FILE") or "~/.aws/config"),
         ]
-        found += [Path(environment[name]) for name in _TOKEN_FILES if environment.get(name)]
+        files += [Path(environment[name]) for name in _TOKEN_FILES if environment.get(name)]
     if options.ca_bundle is not None:
-        found.append(options.ca_bundle)
+        files.append(options.ca_bundle)
     else:
-        found += [Path(environment[name]) for name in ("AWS_CA_BUNDLE", "REQUESTS_CA_BUNDLE") if environment.get(name)]
-    return found
+        files += [Path(environment[name]) for name in ("AWS_CA_BUNDLE", "REQUESTS_CA_BUNDLE") if environment.get(name)]
+    return files
 
 
 def _expand_home(path: str) -> Path:
@@ -57,7 +57,7 @@ _TOKEN_FILES = ("AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_CONTAINER_AUTHORIZATION_TOKE
 
 
 class Renewal(FileSystemEventHandler):
-    """Calls *renew* after a change of *files*, once it is quiet. Any thread may call `look`."""
+    """Calls *renew* once *files* have changed and their events have stopped. Thread-safe."""
 
     def __init__(
         self,
@@ -73,29 +73,29 @@ class Renewal(FileSystemEventHandler):
         self._renew = renew
         self._quiet_s = quiet_s
         self._lock = threading.Lock()
-        self._seen = self._signature()
+        self._last_signature = self._signature()
         self._timer: threading.Timer | None = None
         self._observer: BaseObserver | None = None
 
     def start(self) -> None:
-        """Watch every directory that exists and is readable; without inotify nothing is watched, and it is said."""
-        places = [place for file in self._files for place in (file.parent, Path(os.path.realpath(file)).parent)]
-        folders = {place for place in places if os.path.isdir(place) and os.access(place, os.R_OK)}
+        """Watch every parent directory that exists and is readable. Log a warning if inotify is unavailable."""
+        parents = [parent for file in self._files for parent in (file.parent, Path(os.path.realpath(file)).parent)]
+        folders = {parent for parent in parents if os.path.isdir(parent) and os.access(parent, os.R_OK)}
         if not folders:
             return
         try:
-            observer = Observer()  # Only where there is something to watch: each takes one of the user's few instances.
+            observer = Observer()  # created only when needed, because inotify instances per user are limited
             for folder in sorted(folders):
                 observer.schedule(self, str(folder))
             observer.start()
             self._observer = observer
         except OSError as error:
-            log.warning("renewed credentials are taken up at the next start only: %s", error)
+            log.warning("cannot watch the credential files, so changes may need a restart: %s", error)
 
     def on_any_event(self, event: FileSystemEvent) -> None:
-        """In the observer's thread: look once nothing has happened for a while."""
+        """Schedule a check after the debounce delay. Runs in the observer's thread."""
         if event.event_type in ("opened", "closed_no_write"):
-            return  # that is us
+            return  # caused by reads, including tierd's own
         with self._lock:
             if self._timer is not None:
                 self._timer.cancel()
@@ -104,22 +104,22 @@ class Renewal(FileSystemEventHandler):
             self._timer.start()
 
     def look(self) -> bool:
-        """Renew when a file is another one than before; True then. What makes no sense is said and left."""
+        """Reload if a file has changed, and return whether that succeeded. Invalid files are logged and ignored."""
         with self._lock:
             now = self._signature()
-            if now == self._seen:
+            if now == self._last_signature:
                 return False
-            self._seen = now
-            if not self._renews():
+            self._last_signature = now
+            if not self._try_reload():
                 return False
-            log.info("credentials or certificates were renewed", extra={"files": " ".join(map(str, self._files))})
+            log.info("reloaded credentials or certificates", extra={"files": " ".join(map(str, self._files))})
             return True
 
     def refused(self) -> bool:
-        """As `look`, after a refusal; and once in AGAIN_MS also without any new file.
+        """Like `look`, after a refused request. Also reload unchanged files, at most once per MIN_RELOAD_INTERVAL_MS.
 
-        Who gives out credentials over the network (instance, token service) was perhaps away when they were first
-        asked for, or has replaced them before their time.
+        A network provider (instance metadata, token service) may have been unreachable when it was first queried, or
+        may have replaced the credentials early.
         """
         if self.look():
             return True
@@ -128,21 +128,20 @@ class Renewal(FileSystemEventHandler):
             if self._renewed_ms is not None and now_ms - self._renewed_ms < AGAIN_MS:
                 return False
             self._renewed_ms = now_ms
-            return self._renews()
+            return self._try_reload()
 
-    def _renews(self) -> bool:
+    def _try_reload(self) -> bool:
         try:
             self._renew()
         except TierdError as error:
-            log.error("renewed credentials cannot be used, the old ones stay: %s", error)
+            log.error("cannot load the new credentials, keeping the previous ones: %s", error)
             return False
         return True
 
     def _signature(self) -> Signature:
-        return tuple(_mark(file) for file in self._files)
+        return tuple(_file_signature(file) for file in self._files)
 
     def close(self) -> None:
-        """Watch no more."""
         with self._lock:
             if self._timer is not None:
                 self._timer.cancel()
@@ -151,9 +150,9 @@ class Renewal(FileSystemEventHandler):
             self._observer.join()
 
 
-def _mark(file: Path) -> tuple[int, int, int] | None:
+def _file_signature(file: Path) -> tuple[int, int, int] | None:
     try:
-        facts = os.stat(file)
+        stat = os.stat(file)
     except OSError:
         return None
-    return facts.st_ino, facts.st_mtime_ns, facts.st_size
+    return stat.st_ino, stat.st_mtime_ns, stat.st_size

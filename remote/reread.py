@@ -1,4 +1,4 @@
-"""Bytes may change on their way, and not every answer has a checksum: what does not parse is read again first."""
+"""Retries a read whose result cannot be parsed. Data may be corrupted in transit, and not every response has a CRC."""
 
 import logging
 from collections.abc import Callable
@@ -14,10 +14,10 @@ _READS = 3
 
 
 def reread(read: Callable[[], T]) -> T:
-    """What *read* gives. Raises CorruptFile only when it does so each time, anything else at once."""
+    """Return the result of *read*. Raise CorruptFile only if every attempt does; raise other errors immediately."""
     for _ in range(_READS - 1):
         try:
             return read()
         except CorruptFile as error:
-            log.info("read once more: %s", error)
+            log.info("reading again after a parse error: %s", error)
     return read()

@@ -1,4 +1,4 @@
-"""Bounded retries with back-off for requests that may be sent again."""
+"""Bounded retries with backoff, for requests that are safe to repeat."""
 
 import secrets
 import threading
@@ -15,22 +15,22 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RetryPolicy:
-    """Pauses double from *first_ms* to *longest_ms*, shortened by up to half at random; fourfold when throttled."""
+    """Delays double from *first_ms* to *longest_ms*, and are quadrupled when throttled. Jitter removes up to half."""
 
     tries: int = 5
     first_ms: int = 100
     longest_ms: int = 2_000
     limit_ms: int = 30_000
-    """No new try begins later than this after the first one."""
+    """No attempt starts later than this after the first one."""
 
     def pause_ms(self, failures: int, *, throttled: bool) -> int:
-        """Pause after so many failures (from 1), without the random part."""
+        """Return the delay without jitter after this many failures (1 or more)."""
         pause = Backoff(self.first_ms, self.longest_ms).delay_ms(failures)
         return pause * 4 if throttled else pause
 
 
 class Retrier:
-    """Runs requests. Any thread; `close` ends all pauses at once."""
+    """Runs requests under a retry policy. Thread-safe; `close` interrupts all delays."""
 
     def __init__(
         self,
@@ -39,17 +39,17 @@ class Retrier:
         closing: threading.Event | None = None,
         below: Callable[[int], int] = secrets.randbelow,
     ) -> None:
-        """*below*: the randomness, a number of 0 and above that is below its argument."""
+        """*below* is the source of jitter: it returns a random integer in [0, argument)."""
         self._below = below
         self._policy = policy
         self._clock = clock
         self._closing = closing or threading.Event()
 
     def run(self, request: Callable[[int], T]) -> T:
-        """Give what *request* gives; it is told how many tries failed before it.
+        """Return the result of *request*, which is called with the number of failed attempts so far.
 
-        Only RemoteUnavailable is tried again, and of those not AccessRefused and BucketMissing, which heal on a slower
-        scale (the caller's).
+        Only RemoteUnavailable is retried. AccessRefused and BucketMissing take longer to resolve, so retrying them is
+        left to the caller.
         """
         start_ms = self._clock.monotonic_ms()
         failures = 0
@@ -67,9 +67,9 @@ class Retrier:
                     raise
 
     def _wait(self, pause_ms: int) -> bool:
-        """True when closing."""
-        shorter = self._below(pause_ms // 2 + 1)
-        return self._closing.wait((pause_ms - shorter) / 1000)
+        """Sleep with jitter. Return True if interrupted by `close`."""
+        jitter_ms = self._below(pause_ms // 2 + 1)
+        return self._closing.wait((pause_ms - jitter_ms) / 1000)
 
     def close(self) -> None:
         self._closing.set()

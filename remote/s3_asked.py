@@ -1,6 +1,7 @@
-"""What goes with every request beside what the caller says: storage class, encryption at rest, who pays.
+"""Adds the configured storage class, server-side encryption and requester-pays parameters to S3 requests.
 
-Put in at one place, by what an operation can take: no request (part, HEAD, probe, listing) can be without it.
+One botocore handler adds them to every operation that accepts them, so no request (part, HEAD, probe, listing) can omit
+them.
 """
 
 import base64
@@ -31,55 +32,64 @@ class _Operation(Protocol):
 
 
 class Asked:
-    """A handler of botocore's `provide-client-params`. Any thread. Raises Usage for a key that is none."""
+    """A botocore `provide-client-params` handler. Thread-safe. Raises UsageError for an invalid SSE-C key."""
 
     def __init__(self, options: "S3Options") -> None:
-        self._always = {**_encryption(options), **({"RequestPayer": "requester"} if options.requester_pays else {})}
+        self._defaults = {
+            **_encryption_params(options),
+            **({"RequestPayer": "requester"} if options.requester_pays else {}),
+        }
         self._classes = dict(options.classes)
-        self._taken: dict[str, Mapping[str, Any]] = {}
-        """By operation, what of it that one can take."""
+        self._by_operation: dict[str, Mapping[str, Any]] = {}
+        """The subset of the parameters that each operation accepts."""
 
     def __call__(self, params: dict[str, Any], model: _Operation, **_: object) -> None:
-        """Put into *params* what they lack."""
+        """Add the defaults that *params* does not set."""
         members = model.input_shape.members
-        more = self._taken.get(model.name)
-        if more is None:
-            more = self._taken[model.name] = {name: what for name, what in self._always.items() if name in members}
-        for name, what in more.items():
-            params.setdefault(name, what)
-        if self._classes and "StorageClass" in members and (chosen := self._classes.get(kind_of(params["Key"]))):
-            params.setdefault("StorageClass", chosen)
+        defaults = self._by_operation.get(model.name)
+        if defaults is None:
+            defaults = self._by_operation[model.name] = {
+                name: value for name, value in self._defaults.items() if name in members
+            }
+        for name, value in defaults.items():
+            params.setdefault(name, value)
+        if self._classes and "StorageClass" in members and (storage_class := self._classes.get(kind_of(params["Key"]))):
+            params.setdefault("StorageClass", storage_class)
 
 
 def kind_of(key: str) -> str:
-    """Of the object, as storage classes are set: log, indexes, manifest, documents."""
+    """Return the kind of object that selects its storage class: log, indexes, manifest or documents."""
     return next((kind for suffix, kind in _KINDS.items() if key.endswith(suffix)), "documents")
 
 
-def _encryption(options: "S3Options") -> dict[str, Any]:
-    """Members of requests; each of them goes with those that know it."""
+def _encryption_params(options: "S3Options") -> dict[str, Any]:
+    """Return the encryption parameters for all operations."""
     if options.sse == NONE:
         return {}
     if options.sse == CUSTOMER:
         if options.customer_key_file is None:
-            raise Usage("remote.s3.sse.customer.key.file: SSE-C needs a key")
+            raise Usage("remote.s3.sse.customer.key.file is required for SSE-C")
         key = read_customer_key(options.customer_key_file)
         digest = hashlib.md5(key, usedforsecurity=False).digest()
-        return {"SSECustomerAlgorithm": "AES256", "SSECustomerKey": _text(key), "SSECustomerKeyMD5": _text(digest)}
-    asked: dict[str, Any] = {"ServerSideEncryption": options.sse}
+        return {
+            "SSECustomerAlgorithm": "AES256",
+            "SSECustomerKey": _to_base64(key),
+            "SSECustomerKeyMD5": _to_base64(digest),
+        }
+    params: dict[str, Any] = {"ServerSideEncryption": options.sse}
     if options.kms_key_id is not None:
-        asked["SSEKMSKeyId"] = options.kms_key_id
+        params["SSEKMSKeyId"] = options.kms_key_id
     if options.sse == KMS[0]:
-        asked["BucketKeyEnabled"] = options.bucket_key
-    return asked
+        params["BucketKeyEnabled"] = options.bucket_key
+    return params
 
 
-def _text(raw: bytes) -> str:
+def _to_base64(raw: bytes) -> str:
     return base64.b64encode(raw).decode("ascii")
 
 
 def read_customer_key(path: Path) -> bytes:
-    """32 bytes, as they are or as base64. Raises Usage, without a word of what is in the file."""
+    """Read a key of 32 bytes, raw or in base64. Raise UsageError, which never quotes the file's content."""
     try:
         raw = path.read_bytes()
     except OSError as error:
@@ -90,5 +100,5 @@ def read_customer_key(path: Path) -> bytes:
         except binascii.Error:
             raw = b""
     if len(raw) != _KEY_BYTES:
-        raise Usage(f"remote.s3.sse.customer.key.file: {path} holds neither 32 bytes nor the base64 of 32")
+        raise Usage(f"remote.s3.sse.customer.key.file: {path} must contain a key of 32 bytes, raw or in base64")
     return raw

@@ -1,4 +1,4 @@
-"""A boto3 client set up for tierd: our own retries and checksums, no second pass over payloads."""
+"""Creates the boto3 client, with botocore's own retries and payload checksums turned off."""
 
 from collections.abc import Mapping
 from contextlib import suppress
@@ -35,7 +35,7 @@ _CHECKSUM_MODE = "tierd_checksum_mode"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class S3Options:
-    """How to reach a bucket; what is None comes from the usual AWS places (environment, profile, instance)."""
+    """How to connect to S3. A None falls back to the standard AWS sources: environment, profile and instance role."""
 
     endpoint: str | None = None
     region: str | None = None
@@ -48,20 +48,20 @@ class S3Options:
     timeout_ms: int = 30_000
     requester_pays: bool = False
     proxy: str | None = None
-    """`none`: no proxy, whatever the environment says."""
+    """The value `none` disables the proxy even if the environment sets one."""
     sse: str = NONE
     kms_key_id: str | None = None
     bucket_key: bool = True
     customer_key_file: Path | None = None
     classes: Mapping[str, str] = field(default_factory=dict)
-    """Storage class by kind of object: log, indexes, manifest, documents."""
+    """The storage class for each kind of object: log, indexes, manifest and documents."""
     connections: int = 32
-    """Kept open at most; more requests than that at a time open and close their own."""
+    """The size of the connection pool. Requests beyond it use a temporary connection."""
     allow_unconditional_writes: bool = False
 
     @classmethod
     def of(cls, remote: Remote) -> "S3Options":
-        """The `[remote]` section's."""
+        """Build the options from the `[remote]` section."""
         s3 = remote.s3
         return cls(
             endpoint=s3.endpoint,
@@ -86,8 +86,8 @@ class S3Options:
 
 
 def make_client(options: S3Options) -> "S3Client":
-    """Raises Usage when profile, endpoint or the SSE-C key make no sense. Asks nothing of the bucket."""
-    asked = Asked(options)
+    """Create a client without sending a request. Raise UsageError for an invalid profile, endpoint or SSE-C key."""
+    request_defaults = Asked(options)
     timeout_s = options.timeout_ms / 1000
     config = Config(
         signature_version="s3v4",
@@ -95,12 +95,12 @@ def make_client(options: S3Options) -> "S3Client":
         read_timeout=timeout_s,
         max_pool_connections=options.connections,
         retries={"total_max_attempts": 1, "mode": "standard"},
-        # Our own CRC-32C is sent and compared; botocore's costs a pass more and breaks ranged reads of some servers.
+        # tierd checks CRC-32C itself. botocore's checksum costs another pass and breaks some servers' ranged reads.
         request_checksum_calculation="when_required",
         response_checksum_validation="when_required",
         tcp_keepalive=True,
         proxies=_proxies(options.proxy),
-        s3={"addressing_style": _style(options), "payload_signing_enabled": False},
+        s3={"addressing_style": _addressing_style(options), "payload_signing_enabled": False},
     )
     core = botocore.session.get_session()
     core.get_component("response_parser_factory").set_parser_defaults(timestamp_parser=parse_time)
@@ -129,30 +129,30 @@ def make_client(options: S3Options) -> "S3Client":
         )
     use_ours(client)
     client.meta.events.register("before-parameter-build.s3.GetObject", _take_checksum_mode)
-    client.meta.events.register("before-call.s3.GetObject", _ask_for_checksum)
+    client.meta.events.register("before-call.s3.GetObject", _add_checksum_mode_header)
     client.meta.events.register("before-sign.s3.DeleteObjects", replace_checksum_with_md5)
     client.meta.events.register("after-call.s3", reject_html_page)
-    client.meta.events.register("provide-client-params.s3", asked)
+    client.meta.events.register("provide-client-params.s3", request_defaults)
     return client
 
 
 def parse_time(text: Any) -> datetime:
-    """As botocore does it, whose parser of any form takes longer than all the rest of a LIST. Raises ValueError."""
+    """Parse a timestamp. botocore's general parser takes longer than the rest of a LIST. Raise ValueError."""
     if isinstance(text, str) and text.endswith(("Z", " GMT")):
-        with suppress(ValueError):  # not one of S3's two forms
+        with suppress(ValueError):  # not one of the two formats that S3 uses
             return datetime.fromisoformat(text) if text.endswith("Z") else parsedate_to_datetime(text)
     return botocore.utils.parse_timestamp(text)
 
 
-def _style(options: S3Options) -> Literal["auto", "virtual", "path"]:
-    """botocore's own choice puts the bucket into the path of any endpoint that is not Amazon's."""
+def _addressing_style(options: S3Options) -> Literal["auto", "virtual", "path"]:
+    """Choose explicitly, because botocore's `auto` uses path style for every endpoint that is not AWS."""
     if options.path_style:
         return "path"
     return "auto" if options.endpoint is None else "virtual"
 
 
 def _proxies(proxy: str | None) -> dict[str, str] | None:
-    """None: the environment says; {}: none at all."""
+    """Return None to use the environment's proxy settings, or {} to use no proxy."""
     if proxy is None:
         return None
     return {} if proxy == "none" else {"http": proxy, "https": proxy}
@@ -163,6 +163,6 @@ def _take_checksum_mode(params: dict[str, Any], context: dict[str, Any], **_: ob
     context[_CHECKSUM_MODE] = params.pop("ChecksumMode", None)
 
 
-def _ask_for_checksum(params: dict[str, Any], context: dict[str, Any], **_: object) -> None:
+def _add_checksum_mode_header(params: dict[str, Any], context: dict[str, Any], **_: object) -> None:
     if context[_CHECKSUM_MODE] is not None:
         params["headers"]["x-amz-checksum-mode"] = context[_CHECKSUM_MODE]

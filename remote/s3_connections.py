@@ -1,7 +1,7 @@
-"""Connections of boto3 as tierd needs them: each request is watched, and half an answer is no answer.
+"""botocore connection classes that register each request's socket with the watchdog and reject truncated headers.
 
-http.client takes the end of the stream for the end of the headers: an answer cut there would be a good one without
-its ETag, or a LIST of nothing.
+http.client treats the end of the stream as the end of the headers. A response cut off there would look like a success
+without an ETag, or like an empty listing.
 """
 
 import http.client
@@ -11,11 +11,11 @@ from botocore.awsrequest import AWSHTTPConnection, AWSHTTPConnectionPool, AWSHTT
 
 from tierd.remote.watchdog import note
 
-_ENDS = (b"\r\n", b"\n")
+_BLANK_LINES = (b"\r\n", b"\n")
 
 
-class _Lines:
-    """What http.client reads headers from; remembers the last line."""
+class _LastLineReader:
+    """Wraps the stream that http.client reads headers from, and remembers the last line."""
 
     def __init__(self, plain: Any) -> None:
         self.plain = plain
@@ -31,23 +31,23 @@ class _Lines:
 
 
 class WholeResponse(http.client.HTTPResponse):
-    """Raises RemoteDisconnected when its headers do not end."""
+    """Raises RemoteDisconnected if the headers are truncated."""
 
     def begin(self) -> None:
-        lines = _Lines(self.fp)
+        lines = _LastLineReader(self.fp)
         self.fp: Any = lines
         try:
             super().begin()
         finally:
             if self.fp is lines:
                 self.fp = lines.plain
-        if lines.last not in _ENDS:
+        if lines.last not in _BLANK_LINES:
             self.close()
-            raise http.client.RemoteDisconnected("the answer ends inside its headers")
+            raise http.client.RemoteDisconnected("the connection closed before the end of the response headers")
 
 
-class _Watched:
-    """Tells the watchdog over which socket the request of this thread goes."""
+class _WatchdogMixin:
+    """A mixin that registers the socket of this thread's request with the watchdog."""
 
     sock: Any
     response_class = WholeResponse
@@ -56,27 +56,27 @@ class _Watched:
         super().connect()  # type: ignore[misc]
         note(self.sock)
 
-    def request(self, *args: Any, **how: Any) -> None:
+    def request(self, *args: Any, **kwargs: Any) -> None:
         note(self.sock)
-        super().request(*args, **how)  # type: ignore[misc]
+        super().request(*args, **kwargs)  # type: ignore[misc]
 
 
-class _Plain(_Watched, AWSHTTPConnection):  # type: ignore[misc]
-    """HTTP."""
+class _HttpConnection(_WatchdogMixin, AWSHTTPConnection):  # type: ignore[misc]
+    """A watched HTTP connection."""
 
 
-class _Secure(_Watched, AWSHTTPSConnection):  # type: ignore[misc]
-    """The same with TLS."""
+class _HttpsConnection(_WatchdogMixin, AWSHTTPSConnection):  # type: ignore[misc]
+    """A watched HTTPS connection."""
 
 
-class _PlainPool(AWSHTTPConnectionPool):
-    ConnectionCls = _Plain
+class _HttpPool(AWSHTTPConnectionPool):
+    ConnectionCls = _HttpConnection
 
 
-class _SecurePool(AWSHTTPSConnectionPool):
-    ConnectionCls = _Secure
+class _HttpsPool(AWSHTTPSConnectionPool):
+    ConnectionCls = _HttpsConnection
 
 
 def use_ours(client: Any) -> None:
-    """Have a boto3 *client* make its connections here, also those through a proxy. Before its first request."""
-    client._endpoint.http_session._pool_classes_by_scheme.update(http=_PlainPool, https=_SecurePool)
+    """Make *client* use these classes, also through a proxy. Call this before its first request."""
+    client._endpoint.http_session._pool_classes_by_scheme.update(http=_HttpPool, https=_HttpsPool)

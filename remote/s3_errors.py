@@ -40,15 +40,15 @@ _NO_ACCESS = frozenset(
     }
 )
 _BARE_400 = "400"
-"""A refused HEAD has no body to say why: S3 answers it so when credentials have expired."""
+"""The response to a failed HEAD has no body with an error code. S3 sends a bare 400 for expired credentials."""
 _THROTTLED = frozenset({"SlowDown", "ServiceUnavailable", "Throttling", "ThrottlingException", "TooManyRequests"})
-_DAMAGED = frozenset(
+_CORRUPTED = frozenset(
     {"BadDigest", "IncompleteBody", "InvalidDigest", "XAmzContentChecksumMismatch", "XAmzContentSHA256Mismatch"}
 )
-_LATER = frozenset(
+_TRANSIENT = frozenset(
     {"RequestTimeout", "ConditionalRequestConflict", "ConcurrentModification", "OperationAborted", "InternalError"}
 )
-_LATER_STATUSES = frozenset({408, 421, 425, 499})
+_TRANSIENT_STATUSES = frozenset({408, 421, 425, 499})
 """Transient client errors of HTTP itself, which proxies send."""
 _FULL = frozenset({"XMinioStorageFull", "InsufficientCapacity", "InsufficientStorage"})
 _B2_FULL = "storage cap exceeded"
@@ -64,9 +64,9 @@ _NO_CREDENTIALS = (
 
 
 def mapped(key: str, error: Exception) -> TierdError:
-    """The error to raise instead of *error*, which may be any exception that botocore raised."""
+    """Return the tierd error for *error*, which may be any exception that botocore raised."""
     if isinstance(error, boto.ClientError):
-        return _answer(key, error)
+        return _map_error_response(key, error)
     text = printable(str(error))
     expired = isinstance(error, RuntimeError) and "credentials" in text.lower()  # botocore has no class for it
     if expired or isinstance(error, _NO_CREDENTIALS):
@@ -78,15 +78,15 @@ def mapped(key: str, error: Exception) -> TierdError:
 
 
 def is_transient(code: str) -> bool:
-    """True when a key's error inside a DeleteObjects answer is worth another try."""
-    return code in _THROTTLED or code in _LATER
+    """Return whether an error for one key in a DeleteObjects response should be retried."""
+    return code in _THROTTLED or code in _TRANSIENT
 
 
-def _answer(key: str, error: boto.ClientError) -> TierdError:
-    facts = error.response.get("Error", {})
+def _map_error_response(key: str, error: boto.ClientError) -> TierdError:
+    details = error.response.get("Error", {})
     status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0)
-    code = printable(facts.get("Code") or str(status))
-    message = printable(facts.get("Message") or f"HTTP {status}")
+    code = printable(details.get("Code") or str(status))
+    message = printable(details.get("Message") or f"HTTP {status}")
     if code in NOT_FOUND or (code == "404" and error.operation_name == "HeadObject"):
         return NotFound(key, f"{code}: {message}")  # a HEAD response has no body; `S3Store.head` confirms it
     if is_limit_error(key, code):
@@ -109,7 +109,9 @@ def _by_code(key: str, code: str, message: str) -> TierdError | None:
     if code == "NoSuchBucket":
         return BucketMissing(f"{text}; the bucket does not exist: create it, or correct the URL")
     if code == "InvalidObjectState":
-        return ObjectArchived(key, code, f"{message}; `tierd restore --thaw` has it thawed")
+        return ObjectArchived(
+            key, code, f"{message}; restore the object from its archive storage class with `tierd restore --thaw`"
+        )
     if code == "PreconditionFailed":
         return PreconditionFailed(key, f"{code}: {message}")
     if code in NOT_CONFIGURED:
@@ -119,12 +121,12 @@ def _by_code(key: str, code: str, message: str) -> TierdError | None:
         refused.denied = code == "AccessDenied"
         return refused
     if code.startswith("KMS."):
-        return AccessRefused(f"{text}; check the KMS key of the bucket and who may use it")
+        return AccessRefused(f"{text}; check the bucket's KMS key and its permissions")
     if code in _THROTTLED:
         return Throttled(text)
-    if code in _DAMAGED:
+    if code in _CORRUPTED:
         return Damaged(text)
-    return RemoteUnavailable(text) if code in _LATER else None
+    return RemoteUnavailable(text) if code in _TRANSIENT else None
 
 
 def _by_status(key: str, code: str, message: str, status: int) -> TierdError:
@@ -137,6 +139,6 @@ def _by_status(key: str, code: str, message: str, status: int) -> TierdError:
         return AccessRefused(f"{text}; check credentials and permissions")
     if status in (429, 503):
         return Throttled(text)
-    if (status >= 500 and status != 501) or status in _LATER_STATUSES:
+    if (status >= 500 and status != 501) or status in _TRANSIENT_STATUSES:
         return RemoteUnavailable(text)
     return RequestRefused(key, code, message)

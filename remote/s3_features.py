@@ -1,4 +1,4 @@
-"""How requests are sent to one S3 server. The capability probe (`probe.py`) selects these values."""
+"""How requests are sent to one S3 server. The capability probe (`capability_probe.py`) selects these values."""
 
 from dataclasses import dataclass
 from enum import StrEnum

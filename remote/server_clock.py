@@ -1,4 +1,4 @@
-"""The bucket's clock, as its answers tell it."""
+"""Estimates the S3 server's time from the `Date` headers of its responses."""
 
 from email.utils import parsedate_to_datetime
 
@@ -6,16 +6,18 @@ from tierd.base.clock import Clock
 
 
 class ServerClock:
-    """Goes by the middle one of the last three `Date`s: a single wrong one must not move the time at which something
-    is deleted. Any thread (one assignment of a tuple)."""
+    """Uses the median of the last three dates, so that a single wrong one cannot change when data is deleted.
+
+    Thread-safe, because the state is replaced by one tuple assignment.
+    """
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._ahead_ms: tuple[int, ...] = ()
-        """Of the monotonic clock."""
+        self._offsets_ms: tuple[int, ...] = ()
+        """The offsets of the last three dates from the monotonic clock."""
 
     def saw(self, date: str | None) -> None:
-        """An answer's `Date` header; what does not parse is passed over."""
+        """Record a response's `Date` header. A missing or invalid one is ignored."""
         if date is None:
             return
         try:
@@ -23,8 +25,8 @@ class ServerClock:
         except ValueError:
             return
         ahead_ms = int(when.timestamp() * 1000) - self._clock.monotonic_ms()
-        self._ahead_ms = (*(self._ahead_ms[1:] or (ahead_ms, ahead_ms)), ahead_ms)
+        self._offsets_ms = (*(self._offsets_ms[1:] or (ahead_ms, ahead_ms)), ahead_ms)
 
     def now_ms(self) -> int | None:
-        """Whole seconds exact, as the header has them; None before any answer."""
-        return sorted(self._ahead_ms)[1] + self._clock.monotonic_ms() if self._ahead_ms else None
+        """Return the server's time, accurate to one second, or None before the first response."""
+        return sorted(self._offsets_ms)[1] + self._clock.monotonic_ms() if self._offsets_ms else None

@@ -1,8 +1,8 @@
-"""The object store as tierd needs it: one contract (`tests/contract/`), three backends (s3, file, memory).
+"""The `ObjectStore` interface. `tests/contract/` tests its three backends: S3, file and memory.
 
-Calls block and may come from any thread. Keys are whole keys, the prefix included (`keys.Keys` makes them).
-Every call may raise RemoteUnavailable (or a subclass: Throttled, AccessRefused, BucketMissing, Damaged) after the
-backend's own bounded retries; RequestRefused is final.
+Calls block and are thread-safe. Keys include the prefix (see `object_keys.Keys`). After the backend's own bounded
+retries, any call may raise RemoteUnavailable or a subclass (Throttled, AccessRefused, BucketMissing,
+TransferCorrupted). RequestRefused is final.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -14,46 +14,46 @@ from typing_extensions import Buffer
 T = TypeVar("T")
 
 PART_BYTES = 16 * 1024 * 1024
-"""Size of a multipart part unless told otherwise; every part but the last has it."""
+"""The default size of every part of a multipart upload except the last."""
 
 PIECE_BYTES = 512 * 1024
-"""Most that `pieces` gives at a time: it stays in a processor's cache, and its memory is used again."""
+"""The largest piece that `pieces` yields. It fits in the CPU cache, and the allocator reuses its memory."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ObjectInfo:
-    """What the bucket says of one object."""
+    """The metadata of one object."""
 
     key: str
     size: int
-    """Bytes."""
+    """In bytes."""
     etag: str
-    """Opaque; changes whenever the content does. To be handed back as it is (`if_match`).
+    """An opaque value that changes with the content. Pass it unchanged as `if_match`.
 
     "" means unknown. A read with `if_match=""` is unconditional; a write with it raises PreconditionFailed.
     """
     modified_ms: int
-    """When it was written, by the bucket's clock; whole seconds on S3."""
+    """The time of the last write on the bucket's clock. S3 reports whole seconds."""
     crc32c: int | None = None
-    """CRC-32C of the whole object; None when the bucket does not say (always None in listings)."""
+    """The CRC-32C of the whole object. None in listings, and if the server does not report it."""
     metadata: Mapping[str, str] | None = None
-    """User metadata, keys in lower case; None when unknown (always in listings; lost by copy tools)."""
+    """User metadata with lowercase names. None if unknown: listings omit it, and copy tools lose it."""
 
 
 @dataclass(frozen=True, slots=True)
 class DeleteOutcome:
-    """One key's answer. Gone, never there: `refused` is None."""
+    """The result of deleting one key."""
 
     key: str
     refused: str | None
-    """Why it stays (code and message: denied, locked), or None."""
+    """The server's error code and message if it refused. None if the object was deleted or did not exist."""
     until_ms: int | None = None
-    """Until when it is locked, where the bucket says so."""
+    """The time at which the object's lock expires, if the server reports it."""
 
 
 @dataclass(frozen=True, slots=True)
 class UploadInfo:
-    """A multipart upload that was begun and neither completed nor aborted."""
+    """A multipart upload that has been neither completed nor aborted."""
 
     key: str
     upload_id: str
@@ -61,23 +61,23 @@ class UploadInfo:
 
 
 class Upload(Protocol):
-    """One multipart upload. Nothing of it is visible under its key before `complete` returns."""
+    """A multipart upload. The object is not visible until `complete`."""
 
     def put_part(self, number: int, data: Buffer, *, crc32c: int) -> None:
-        """Send part *number* (from 1). Any order, several threads at once; sending a number again replaces it.
+        """Upload part *number* (from 1). Parts may be sent in any order and concurrently; a repeated number replaces.
 
-        Every part but the last has the size that `begin_upload` was told. Raises Damaged when the CRC differs.
+        Every part but the last must have the size given to `begin_upload`. Raise TransferCorrupted on a CRC mismatch.
         """
 
     def complete(self) -> ObjectInfo:
-        """Join parts 1..n without a gap. Repeating it after a lost answer is fine. CRC of the whole in the answer."""
+        """Join the parts, which must be numbered 1 to n. The result has the object's CRC. Safe to repeat."""
 
     def abort(self) -> None:
-        """Drop the parts; fine when it is gone already."""
+        """Discard the parts. An upload that no longer exists is not an error."""
 
 
 class ObjectStore(Protocol):
-    """A bucket. See the module's docstring for threads and errors."""
+    """A bucket. See the module docstring for threading and errors."""
 
     def put(
         self,
@@ -89,61 +89,62 @@ class ObjectStore(Protocol):
         if_none_match: bool = False,
         if_match: str | None = None,
     ) -> ObjectInfo:
-        """Store *data* whole; visible to every reader when it returns.
+        """Store *data* atomically. All readers see it once this returns.
 
-        *if_none_match*: only when the key is free. *if_match*: only when the object has this ETag (a missing one fails
-        too, except on MinIO). Raises PreconditionFailed. When a retry of ours meets our own bytes (the first answer
-        was lost), that is success. Raises Damaged when the bytes do not have *crc32c*.
+        With *if_none_match*, the key must not exist. With *if_match*, the object must have that ETag; a missing object
+        also fails, except on MinIO. Otherwise raise PreconditionFailed. A retry that finds its own bytes, because the
+        first response was lost, succeeds. Raise TransferCorrupted if the data does not match *crc32c*.
         """
 
     def begin_upload(
         self, key: str, metadata: Mapping[str, str] | None = None, *, part_bytes: int = PART_BYTES
     ) -> Upload:
-        """Begin a multipart upload of parts of *part_bytes* (>= 5 MiB on S3), the last one shorter or equal."""
+        """Begin a multipart upload with parts of *part_bytes* (at least 5 MiB on S3). The last part may be shorter."""
 
     def get(self, key: str, start: int | None = None, stop: int | None = None, *, if_match: str | None = None) -> bytes:
-        """Bytes [start, stop) of the object, cut at its end; the whole object without both.
+        """Return bytes [start, stop) of the object, up to its end. The default is the whole object.
 
-        Raises NotFound; PreconditionFailed when *if_match* is given and the object changed; RequestRefused when *start*
-        is at or above the object's size. A body shorter than promised is never returned.
+        Raise NotFound, PreconditionFailed if the object does not have the ETag *if_match*, or RequestRefused if *start*
+        is at or beyond the object's size. A truncated body is never returned.
         """
 
     def pieces(
         self, key: str, start: int, stop: int, use: Callable[[Iterator[bytes]], T], *, if_match: str | None = None
     ) -> T:
-        """What *use* makes of bytes [start, stop), given to it piece by piece as they come; as `get` otherwise.
+        """Like `get`, but stream the bytes to *use* in pieces and return its result.
 
-        A try that fails in the middle raises inside *use*, which is then called again with all pieces from the first.
+        If an attempt fails midway, the iterator raises inside *use*, which is then called again from the first byte.
         """
 
     def get_with_info(self, key: str) -> tuple[ObjectInfo, bytes]:
-        """The whole (small) object and the ETag that belongs to exactly these bytes. Raises NotFound."""
+        """Return a small object together with the metadata and ETag of exactly those bytes. Raise NotFound."""
 
     def head(self, key: str) -> ObjectInfo:
-        """Raises NotFound."""
+        """Return the object's metadata. Raise NotFound."""
 
     def list(self, prefix: str, start_after: str | None = None) -> Iterator[ObjectInfo]:
-        """Objects whose key begins with *prefix* (and is above *start_after*), in byte order within one folder.
+        """Yield the objects whose key starts with *prefix* and follows *start_after*, in byte order within a folder.
 
-        Across folders the order is the server's (SeaweedFS: folder by folder); *start_after* is for one folder.
+        The order across folders depends on the server (SeaweedFS lists folder by folder), so use *start_after* only
+        within one folder.
         """
 
     def list_folders(self, prefix: str) -> Iterator[str]:
-        """Distinct `<prefix>...up to and with the next "/"` of the keys below *prefix*, each once.
+        """Yield the distinct key prefixes that extend *prefix* up to and including the next "/".
 
         Some servers still list a folder whose last object was just deleted.
         """
 
     def delete(self, keys: Sequence[str]) -> tuple[DeleteOutcome, ...]:
-        """Delete each key; a missing one counts as deleted. One outcome per key, in order. Any number of keys."""
+        """Delete any number of keys, and return one outcome per key, in order. A missing key counts as deleted."""
 
     def list_uploads(self, prefix: str) -> Iterator[UploadInfo]: ...
 
     def abort_upload(self, key: str, upload_id: str) -> None:
-        """Drop an upload found by `list_uploads`; fine when it is gone already."""
+        """Abort an upload from `list_uploads`. An upload that no longer exists is not an error."""
 
     def now_ms(self) -> int | None:
-        """The bucket's clock now, from the `Date` of its last answer and the time since; None before any answer."""
+        """Return the server's time, extrapolated from its `Date` headers, or None before the first response."""
 
     def close(self) -> None:
-        """Let waits and retries end at once (they raise RemoteUnavailable); no call may follow."""
+        """Interrupt waits and retries, which raise RemoteUnavailable. No call may follow."""

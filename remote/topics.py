@@ -1,7 +1,7 @@
-"""Topic files: settings and partition count of a topic in the bucket, and its tombstone when it was deleted.
+"""Topic files: each topic's settings and partition count in the bucket, or its tombstone after deletion.
 
-The bucket explains itself with them; the registry stays the source of truth while there is one. A tombstone is final:
-no later write takes it back (ids are never used again).
+They make the bucket self-describing, but the registry is authoritative as long as it exists. A tombstone is permanent,
+because topic ids are never reused.
 """
 
 from collections.abc import Mapping
@@ -24,21 +24,21 @@ class TopicFile:
     topic_id: Id
     partitions: int
     config: Mapping[str, str]
-    """What was set for this topic, under Kafka's names; not the defaults."""
+    """The topic's explicit settings under Kafka's names, without defaults."""
     created_ms: int
     deleted_ms: int | None = None
-    """None: alive."""
+    """None unless the topic has been deleted."""
     epoch: int
     """Leader epoch of the writer."""
     adopted: bool | None = None
-    """Found in a directory that Kafka wrote: what is not set keeps everything. None: an older writer did not say."""
+    """Whether the topic was found in a Kafka log directory, so its default retention is unlimited. None if unknown."""
 
 
 TOPIC = Document(TopicFile)
 
 
 def read_topic(store: ObjectStore, keys: Keys, topic: str, topic_id: Uuid) -> TopicFile | None:
-    """None when the bucket has no file of this topic."""
+    """Return None if the topic has no file."""
     try:
         return TOPIC.get(store, keys.topic_file(topic, topic_id))[0]
     except NotFound:
@@ -46,10 +46,10 @@ def read_topic(store: ObjectStore, keys: Keys, topic: str, topic_id: Uuid) -> To
 
 
 def put_topic(store: ObjectStore, keys: Keys, file: TopicFile, on_rotten: OnRotten | None = None) -> TopicFile:
-    """Create or update by CAS; gives what is stored now. Writing the same again costs one GET.
+    """Create or update the file by compare-and-swap, and return what is stored. An unchanged file costs one GET.
 
-    A tombstone there stays one, and the partition count never shrinks. One that does not parse is written over once
-    *on_rotten* has returned (`Document.now`). Raises ClaimLost when a later epoch wrote it.
+    A stored tombstone is kept, and the partition count never decreases. A corrupt file is replaced after *on_rotten*
+    returns (see `DocumentCodec.now`). Raise ClaimLost if a later epoch wrote the file.
     """
     key = keys.topic_file(file.topic, file.topic_id)
     for _ in range(_TRIES):
@@ -62,20 +62,20 @@ def put_topic(store: ObjectStore, keys: Keys, file: TopicFile, on_rotten: OnRott
         except PreconditionFailed:
             continue
         return merged
-    raise ClaimLost(f"{key}: somebody else keeps writing it")
+    raise ClaimLost(f"{key}: another writer keeps changing this object")
 
 
 def _merge(stored: TopicFile | None, file: TopicFile, key: str) -> TopicFile:
     if stored is None:
         return file
     if stored.epoch > file.epoch:
-        raise ClaimLost(f"{key} was written by epoch {stored.epoch}, above our {file.epoch}")
+        raise ClaimLost(f"{key} was written by epoch {stored.epoch}, which fences this writer's epoch {file.epoch}")
     if stored.deleted_ms is not None:
         return stored
     return replace(file, partitions=max(file.partitions, stored.partitions))
 
 
 def list_topic_keys(store: ObjectStore, keys: Keys) -> list[TopicFileKey]:
-    """Which topics have a file, deleted ones too."""
-    found = (keys.parse(info.key) for info in store.list(keys.topics_folder))
-    return [key for key in found if isinstance(key, TopicFileKey)]
+    """Return the parsed key of every topic file, including tombstones."""
+    parsed = (keys.parse(info.key) for info in store.list(keys.topics_folder))
+    return [key for key in parsed if isinstance(key, TopicFileKey)]

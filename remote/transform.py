@@ -1,4 +1,4 @@
-"""What is done to the bytes of a segment before they are stored: zstd, then AES-256-GCM, chunk by chunk (LAYOUT.md)."""
+"""Compression (zstd) and encryption (AES-256-GCM) of a segment's chunks, applied in that order (see LAYOUT.md)."""
 
 import os
 from dataclasses import dataclass, field
@@ -16,12 +16,12 @@ _NONCE_BYTES = 12
 _TAG_BYTES = 16
 Bytes = bytes | bytearray | memoryview
 SEAL_BYTES = _NONCE_BYTES + _TAG_BYTES
-"""So much larger is what is encrypted: nonce in front, tag behind."""
+"""The size that encryption adds: a leading nonce and a trailing tag."""
 
 
 @dataclass(frozen=True, slots=True)
 class Secret:
-    """What encrypts the objects of one segment. Never shown."""
+    """Encrypts and decrypts the objects of one segment. Its key is never printed."""
 
     key: bytes = field(repr=False)
     aad: bytes = field(repr=False)
@@ -31,42 +31,44 @@ class Secret:
         return nonce + AESGCM(self.key).encrypt(nonce, plain, self.aad)
 
     def unseal(self, sealed: Bytes, where: str, at: int) -> bytes:
-        """Raises CorruptFile (*where*, *at*) when a bit of it is another, or the secret is."""
+        """Decrypt *sealed*. Raise CorruptFile for position *at* of *where* if the data or the key is wrong."""
         view = memoryview(sealed)
         try:
             return AESGCM(self.key).decrypt(view[:_NONCE_BYTES], view[_NONCE_BYTES:], self.aad)
-        except (InvalidTag, ValueError):  # ValueError: not even a nonce
-            raise CorruptFile(where, at, f"{len(view)} bytes that do not decrypt") from None
+        except (InvalidTag, ValueError):  # ValueError means that the data is shorter than a nonce
+            raise CorruptFile(where, at, f"cannot decrypt {len(view)} bytes") from None
 
 
 @dataclass(frozen=True, slots=True)
 class Transform:
-    """Both off: the objects are the segment's files, byte for byte."""
+    """The transformations of one segment. With neither, its objects are identical to the local files."""
 
     compressed: bool = False
     secret: Secret | None = None
 
     @property
     def nothing(self) -> bool:
-        """Nothing is done to any byte."""
+        """Whether the segment is stored unchanged."""
         return not self.compressed and self.secret is None
 
     def store(self, chunk: Bytes) -> bytes:
-        """A chunk of `.log` as it is stored. The frame says its content's size and has no checksum, as Aiven's."""
+        """Encode a chunk of `.log`. As in Aiven's plugin, the zstd frame has a content size and no checksum."""
         stored = zstandard.ZstdCompressor(level=ZSTD_LEVEL).compress(chunk) if self.compressed else bytes(chunk)
         return stored if self.secret is None else self.secret.seal(stored)
 
     def restore(self, stored: Bytes, length: int, where: str, at: int) -> bytes:
-        """The *length* bytes of a chunk. Raises CorruptFile: *where* is the object, *at* the chunk's place in it."""
+        """Decode a chunk of *length* original bytes. Raise CorruptFile for position *at* of the object *where*."""
         plain: Bytes = stored if self.secret is None else self.secret.unseal(stored, where, at)
         if self.compressed:
             plain = _decompress(plain, length, where, at)
         if len(memoryview(plain)) != length:
-            raise CorruptFile(where, at, f"a chunk of {len(memoryview(plain))} bytes, the manifest says {length}")
+            raise CorruptFile(
+                where, at, f"the chunk has {len(memoryview(plain))} bytes, but the manifest specifies {length}"
+            )
         return bytes(plain)
 
     def store_index(self, part: bytes) -> bytes:
-        """A part of `.indexes`: never compressed; what is empty stays so."""
+        """Encode one file of `.indexes`. It is never compressed, and an empty file stays empty."""
         return part if self.secret is None or not part else self.secret.seal(part)
 
     def restore_index(self, stored: bytes, where: str, at: int) -> bytes:
@@ -74,11 +76,11 @@ class Transform:
 
 
 def _decompress(frame: Bytes, length: int, where: str, at: int) -> bytes:
-    """Never makes more than *length* bytes, whatever the frame says."""
+    """Decompress at most *length* bytes, whatever size the frame declares."""
     try:
         stated = zstandard.frame_content_size(frame)
         if stated not in (-1, length):
-            raise CorruptFile(where, at, f"a zstd frame of {stated} bytes, the manifest says {length}")
+            raise CorruptFile(where, at, f"the zstd frame declares {stated} bytes, but the manifest specifies {length}")
         return zstandard.ZstdDecompressor().decompress(frame, max_output_size=length, allow_extra_data=False)
     except zstandard.ZstdError as error:
-        raise CorruptFile(where, at, f"a chunk that does not decompress: {error}") from error
+        raise CorruptFile(where, at, f"cannot decompress the chunk: {error}") from error

@@ -1,4 +1,4 @@
-"""Versions that a bucket keeps of what was overwritten or deleted. Only some stores have any."""
+"""Object versions, which a versioned bucket keeps of overwritten and deleted objects."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -10,12 +10,12 @@ from tierd.remote.watched import WatchedStore
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Version:
-    """One version of one key, or the marker that a delete has left."""
+    """One version of an object, or a delete marker."""
 
     key: str
     version_id: str
     size: int
-    """Bytes; 0 of a marker."""
+    """In bytes; 0 for a delete marker."""
     modified_ms: int
     marker: bool
     current: bool
@@ -23,19 +23,19 @@ class Version:
 
 @runtime_checkable
 class VersionedStore(Protocol):
-    """A store that may keep versions."""
+    """A store that supports bucket versioning."""
 
     def keeps_versions(self) -> bool:
-        """Whether the bucket does, or has done. Raises RemoteUnavailable, RequestRefused."""
+        """Return whether versioning is or was enabled. Raise RemoteUnavailable or RequestRefused."""
 
     def list_versions(self, prefix: str) -> Iterator[tuple[Version, ...]]:
-        """All versions of each key, newest first."""
+        """Yield the versions of each key, newest first."""
 
     def delete_versions(self, targets: Sequence[tuple[str, str]]) -> tuple[DeleteOutcome, ...]:
-        """Delete (key, version id) for good. One outcome each, in order."""
+        """Permanently delete each (key, version id). Return one outcome per target, in order."""
 
 
 def versioned(store: ObjectStore) -> VersionedStore | None:
-    """*store* when it may keep versions."""
+    """Return the backend of *store* if it supports versioning, otherwise None."""
     plain = store.plain if isinstance(store, WatchedStore) else store
     return plain if isinstance(plain, VersionedStore) else None

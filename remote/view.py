@@ -1,4 +1,4 @@
-"""Values that the remote side shows to other rooms: who owns the bucket, and what it holds of a partition."""
+"""Read-only values that the tierer reports to the broker: bucket ownership and the remote state of each partition."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -10,48 +10,48 @@ from tierd.remote.manifest import EpochStart
 
 
 class ClaimState(StrEnum):
-    """Whether this process may write into the bucket (LAYOUT.md, "One writer")."""
+    """Whether this process may write to the bucket (LAYOUT.md, "Claims and fencing")."""
 
     HELD = "held"
     PENDING = "pending"
     LOST = "lost"
     NONE = "none"
-    """Nobody asks for it: the bucket is only read."""
+    """No claim is needed, because the bucket is opened read-only."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Claim:
-    """The epoch of this run and what stands behind it."""
+    """This run's epoch and the state of its claim."""
 
     state: ClaimState
     epoch: int
     detail: str = ""
-    """Why it is pending or lost, in words."""
+    """Why the claim is pending or lost."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RemotePartition:
-    """What the bucket has of one partition: committed segments over offsets [start, copied_to)."""
+    """A partition's state in the bucket. Its committed segments cover offsets [start, copied_to)."""
 
     id: PartitionId
     start: int | None
-    """First committed offset; None when nothing is committed."""
+    """The first committed offset, or None if no segment is committed."""
     copied_to: int | None
-    """Offset after the last committed segment; stays when retention has deleted every segment. None: never copied."""
+    """The end offset of the last committed segment, even after retention has deleted it. None if there was none."""
     log_start: int | None
-    """Log start kept in the bucket's head; None when no head says so."""
+    """The log start offset in the partition's head, or None if there is no head."""
     size_bytes: int
     leader_epoch: int | None
-    """Largest leader epoch in the committed segments."""
+    """The highest leader epoch in the committed segments."""
     deleting_bytes: int = 0
     lost: tuple[tuple[int, int], ...] = ()
-    """Offsets [start, stop) of committed segments whose objects the bucket has lost."""
+    """The ranges [start, stop) of committed segments whose objects are missing from the bucket."""
     rotten_head: str | None = None
-    """Why its head in the bucket cannot be read; None once it has been written again."""
+    """The error if the partition's head is corrupt. None once the head has been rewritten."""
 
 
 class WaitReason(StrEnum):
-    """The values appear in `--json` output. `reasons.NEXT_STEPS` has the remedy for each."""
+    """Why a segment is waiting. The values appear in JSON output, and `remedies.NEXT_STEPS` has their remedies."""
 
     ACTIVE = "active"
     UNFLUSHED = "unflushed"
@@ -77,7 +77,7 @@ class WaitReason(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Waiting:
-    """The one reason that the next closed segment is not copied now."""
+    """The reason why the next closed segment is not being uploaded."""
 
     reason: WaitReason
     detail: str
@@ -85,7 +85,7 @@ class Waiting:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RemoteStatus:
-    """One partition's row as the tierer sees it."""
+    """The tierer's part of a partition's status."""
 
     remote: RemotePartition
     oldest_uncopied_ms: int | None
@@ -94,20 +94,20 @@ class RemoteStatus:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ArchivedPartition:
-    """What readers are shown of a partition that is only in the bucket: offsets [log_start, log_end)."""
+    """A partition that is served only from the bucket, with offsets [log_start, log_end)."""
 
     remote: RemotePartition
-    """`lost`: offsets above log start that nothing in the bucket has."""
+    """Here, `lost` lists the ranges above the log start offset that no object covers."""
     log_start: int
     readable_to: int
-    """The offset after the last segment; behind it nothing is left of what was copied."""
+    """The end offset of the last remaining segment. Anything uploaded beyond it no longer exists."""
     log_end: int
     epochs: tuple[EpochStart, ...]
-    """Leader epochs and where each begins, out of the newest segment."""
+    """The leader epochs and their start offsets, from the newest segment."""
     open_from: int | None = None
-    """Where the oldest transaction begins whose end is not in the bucket; None: all have ended there."""
+    """The first offset of the oldest transaction whose end marker is not in the bucket, or None if there is none."""
     awaited: tuple[Awaited, ...] = ()
-    """Beside a Kafka cluster: what is lost and nobody has accepted to be, for another tierd may have it."""
+    """In watch mode, the missing ranges whose loss is not accepted yet, because another instance may have them."""
 
     @property
     def last_stable(self) -> int:
@@ -116,12 +116,12 @@ class ArchivedPartition:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ArchivedTopic:
-    """A topic as an archive shows it."""
+    """A topic that is served from the bucket."""
 
     name: str
-    """What clients call it: with its id when a newer topic has the name that it had."""
+    """The name that clients use. It includes the topic id if a newer topic has the same name."""
     topic_id: Uuid
     created_ms: int
     config: Mapping[str, str]
     partitions: tuple[ArchivedPartition, ...]
-    """By number, from 0 on."""
+    """Indexed by partition number."""

@@ -1,7 +1,7 @@
-"""Ends requests that hang: one that moves too little, or lasts too long, loses its connection and is tried again.
+"""Aborts stalled S3 requests. One that makes too little progress or takes too long has its socket shut down.
 
-The time-out of a socket is one between two bytes: a server that sends one now and then is never late. How many bytes
-have moved is counted by the kernel (TCP_INFO), so that a request pays nothing for being watched.
+A socket timeout applies only between two bytes, so it never fires for a server that trickles data. Progress is read
+from the kernel's counters (TCP_INFO), so watching adds no cost to a request.
 """
 
 import socket
@@ -16,61 +16,60 @@ from tierd.base.errors import RemoteUnavailable
 from tierd.config.topic import MIB
 
 LEAST_BYTES = 64 * 1024
-"""To be moved in QUIET time-outs; a request that needs fewer ends before that."""
+"""A request must transfer this much within STALL_TIMEOUTS request timeouts, unless it finishes first."""
 QUIET = 2
 LONGEST = 6
-"""Time-outs that one try may last, and one more for each MiB: a slow line gets its parts through. Without a large body
-it is, with all tries before it (`AGAIN_WITHIN`), less than what `TiererOptions.settle_ms` counts on."""
+"""The request timeouts that one attempt may take, plus one per MiB so that parts get through a slow link. For a small
+body, this plus RETRY_WINDOW_TIMEOUTS must stay below what `TiererOptions.settle_ms` assumes."""
 AGAIN_WITHIN = 3
-"""Time-outs after the first try in which another one may begin: one that hangs until it is ended has a second."""
+"""A retry may start up to this many request timeouts after the first attempt, so a stalled attempt gets one."""
 
-_LOOKS = 4
-"""In a time-out."""
-_LONGEST_PAUSE_S = 5.0
+_CHECKS_PER_TIMEOUT = 4
+_MAX_CHECK_INTERVAL_S = 5.0
 _COUNTS = struct.Struct("=QQ")
-_COUNTS_AT = 120
-"""Where `struct tcp_info` of Linux (since 4.1) has tcpi_bytes_acked and tcpi_bytes_received."""
+_COUNTS_OFFSET = 120
+"""The offset of tcpi_bytes_acked and tcpi_bytes_received in Linux's `struct tcp_info` (since 4.1)."""
 
 
 @dataclass(slots=True, eq=False)
 class Watched:
-    """One request, or the reading of one piece of an answer. Times are monotonic."""
+    """One request, or the read of one piece of a response. Times are monotonic."""
 
     begun_ms: int
     may_be_quiet: bool
     connection: socket.socket | None = None
     size_bytes: int = 0
-    """Of its body, or of the piece."""
+    """The size of the request body or of the piece."""
     since_ms: int = 0
-    """When it had moved *moved* bytes; it has moved less than LEAST_BYTES since then."""
+    """The time at which the counter was *moved*. Less than MIN_PROGRESS_BYTES has been transferred since then."""
     moved: int = 0
     hung: str | None = None
-    """Why it was ended."""
+    """The reason why the request was aborted."""
 
 
-class _Here(threading.local):
-    """What this thread asks for, and over what."""
+class _ThreadState(threading.local):
+    """The current request and socket of a thread."""
 
     request: Watched | None = None
     connection: socket.socket | None = None
 
 
-_HERE = _Here()
+_THREAD = _ThreadState()
 
 
 def why_hung(one: Watched, moved: int | None, now_ms: int, timeout_ms: int) -> str | None:
-    """Why *one* is to be ended now, in words, or None. *moved*: bytes of its connection; None: nobody counts them."""
+    """Return why the request *one* must be aborted, or None. *moved* is its socket's byte count, if available."""
     if now_ms - one.begun_ms > (LONGEST + one.size_bytes // MIB) * timeout_ms:
-        return f"not done after {now_ms - one.begun_ms} ms"
+        return f"not finished after {now_ms - one.begun_ms} ms"
     quiet_ms = now_ms - one.since_ms
     if moved is None or one.may_be_quiet or quiet_ms <= QUIET * timeout_ms:
         return None
-    return f"only {moved - one.moved} bytes moved in {quiet_ms} ms"
+    return f"only {moved - one.moved} bytes transferred in {quiet_ms} ms"
 
 
 @dataclass(slots=True)
 class Watchdog:
-    """Watches the requests of one store; a thread of its own, while there are any."""
+    """Watches the requests of one store. Its thread runs only while requests are in flight."""
 
     clock: Clock
     timeout_ms: int
@@ -81,95 +80,96 @@ class Watchdog:
 
     @contextmanager
     def request(self, size_bytes: int, *, may_be_quiet: bool = False) -> Iterator[None]:
-        """A request of this thread, with a body of *size_bytes*. Raises RemoteUnavailable when it hung and was ended.
+        """Watch this thread's request, whose body has *size_bytes*. Raise RemoteUnavailable if it is aborted.
 
-        *may_be_quiet*: the server may think for long, and send blanks meanwhile.
+        *may_be_quiet* exempts it from the progress check, for operations during which the server sends only whitespace.
         """
-        _HERE.connection = None
-        with self._one(size_bytes, may_be_quiet=may_be_quiet):
+        _THREAD.connection = None
+        with self._watch(size_bytes, may_be_quiet=may_be_quiet):
             yield
 
     @contextmanager
     def reading(self, size_bytes: int) -> Iterator[None]:
-        """The same of *size_bytes* of the body that this thread's last request is answered with."""
-        with self._one(size_bytes, may_be_quiet=False):
+        """Like `request`, for reading *size_bytes* of the response to this thread's last request."""
+        with self._watch(size_bytes, may_be_quiet=False):
             yield
 
     @contextmanager
-    def _one(self, size_bytes: int, *, may_be_quiet: bool) -> Iterator[None]:
+    def _watch(self, size_bytes: int, *, may_be_quiet: bool) -> Iterator[None]:
         now_ms = self.clock.monotonic_ms()
-        one = Watched(now_ms, may_be_quiet, _HERE.connection, size_bytes, now_ms, _moved(_HERE.connection) or 0)
-        _HERE.request = one
-        self._add(one)
+        request = Watched(
+            now_ms, may_be_quiet, _THREAD.connection, size_bytes, now_ms, _bytes_transferred(_THREAD.connection) or 0
+        )
+        _THREAD.request = request
+        self._add(request)
         try:
             yield
         except Exception as error:
-            if one.hung is not None:
-                raise RemoteUnavailable(f"the bucket hangs: {one.hung}") from error
+            if request.hung is not None:
+                raise RemoteUnavailable(f"the request to the bucket stalled: {request.hung}") from error
             raise
         finally:
-            _HERE.request = None
+            _THREAD.request = None
             with self._changed:
-                self._watched.discard(one)
+                self._watched.discard(request)
 
-    def _add(self, one: Watched) -> None:
+    def _add(self, request: Watched) -> None:
         with self._changed:
-            self._watched.add(one)
+            self._watched.add(request)
             if self._thread is None:
                 self._thread = threading.Thread(target=self._run, name="watchdog", daemon=True)
                 self._thread.start()
 
     def _run(self) -> None:
-        """No request wakes it: that would be a switch of threads for each piece of an answer."""
-        pause_s = min(self.timeout_ms / _LOOKS / 1000, _LONGEST_PAUSE_S)
+        """Poll periodically. Requests do not wake this thread, which would cost a context switch per piece."""
+        pause_s = min(self.timeout_ms / _CHECKS_PER_TIMEOUT / 1000, _MAX_CHECK_INTERVAL_S)
         with self._changed:
             while not self._closed:
                 self._changed.wait(pause_s)
                 if not self._watched:
                     break
-                for one in self._watched:
-                    self.look(one)
+                for request in self._watched:
+                    self.look(request)
             self._thread = None
 
     def look(self, one: Watched) -> None:
-        """End *one* when it hangs."""
-        now_ms, moved = self.clock.monotonic_ms(), _moved(one.connection)
+        """Abort the request *one* if it has stalled."""
+        now_ms, moved = self.clock.monotonic_ms(), _bytes_transferred(one.connection)
         if moved is not None and moved - one.moved >= LEAST_BYTES:
             one.since_ms, one.moved = now_ms, moved
         one.hung = one.hung or why_hung(one, moved, now_ms, self.timeout_ms)
         if one.hung is not None and one.connection is not None:
-            with suppress(OSError):  # not the SSLSocket's: its reader must see an end, no other error
+            with suppress(OSError):  # bypass SSLSocket.shutdown, so that the reader sees EOF and no other error
                 socket.socket.shutdown(one.connection, socket.SHUT_RDWR)
 
     def close(self) -> None:
-        """Watch no more."""
         with self._changed:
             self._closed = True
             self._changed.notify()
 
 
-def _moved(connection: socket.socket | None) -> int | None:
-    """Bytes that the other side has sent, and those of ours that it has got; None when nobody counts them."""
+def _bytes_transferred(connection: socket.socket | None) -> int | None:
+    """Return the bytes received plus the bytes acknowledged on *connection*, or None if they are not available."""
     if connection is None:
         return None
     try:
-        raw = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _COUNTS_AT + _COUNTS.size)
+        raw = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _COUNTS_OFFSET + _COUNTS.size)
     except OSError:
         return None
-    return sum(_COUNTS.unpack_from(raw, _COUNTS_AT)) if len(raw) == _COUNTS_AT + _COUNTS.size else None
+    return sum(_COUNTS.unpack_from(raw, _COUNTS_OFFSET)) if len(raw) == _COUNTS_OFFSET + _COUNTS.size else None
 
 
 def waited(pause_ms: int) -> None:
-    """The request of this thread has waited so long for a limit of ours: that is not the bucket's time."""
-    if (one := _HERE.request) is not None:
-        one.begun_ms += pause_ms
-        one.since_ms += pause_ms
+    """Exclude *pause_ms*, which this thread spent waiting for a rate limit, from its request's duration."""
+    if (request := _THREAD.request) is not None:
+        request.begun_ms += pause_ms
+        request.since_ms += pause_ms
 
 
 def note(connection: socket.socket | None) -> None:
-    """The request of this thread goes over *connection*; None: not yet over any."""
+    """Record the socket of this thread's request. *connection* is None if it is not connected yet."""
     if connection is None:
         return
-    _HERE.connection = connection
-    if (one := _HERE.request) is not None:
-        one.moved, one.connection = _moved(connection) or 0, connection
+    _THREAD.connection = connection
+    if (request := _THREAD.request) is not None:
+        request.moved, request.connection = _bytes_transferred(connection) or 0, connection

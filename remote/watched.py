@@ -1,4 +1,4 @@
-"""A store that knows since when the bucket has not answered: what a health check asks. Any thread."""
+"""Tracks how long the bucket has been unavailable, for the health check. Thread-safe."""
 
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -19,35 +19,36 @@ _REFUSALS = (AccessRefused, BucketMissing, BucketFull, Throttled)
 
 
 class Calls:
-    """Calls of the bucket that are under way, and how long it has said nothing."""
+    """Records the calls in flight, and how long no call has received a usable response."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._lock = threading.Lock()
         self._numbers = count()
-        self._under_way: dict[int, int] = {}
+        self._in_flight: dict[int, int] = {}
         self._since_ms: int | None = None
         self.refusal: str | None = None
-        """What the bucket says while nothing gets through to it, though it is not silent."""
-        self._own = threading.local()
+        """The last call's error if the server responded but refused it (access, missing bucket, quota or
+        throttling)."""
+        self._thread_state = threading.local()
 
     def went_on(self, _: int) -> None:
-        """The call of this thread waits for a limit of ours, not for the bucket: its bytes move."""
-        number, now_ms = getattr(self._own, "number", None), self._clock.monotonic_ms()
+        """Record that this thread's call is waiting for a rate limit, so the time does not count as unavailability."""
+        number, now_ms = getattr(self._thread_state, "number", None), self._clock.monotonic_ms()
         with self._lock:
-            if number in self._under_way:
-                self._under_way[number] = now_ms
+            if number in self._in_flight:
+                self._in_flight[number] = now_ms
             if self._since_ms is not None:
                 self._since_ms = now_ms
 
     @contextmanager
     def one(self) -> Iterator[None]:
-        """That an object is missing is an answer, too. A bucket that is away, or still thinking, is silent; one that
-        lets nobody in is of no more use."""
+        """Track one call. Any result other than RemoteUnavailable, even NotFound, shows that the bucket is
+        available."""
         number, begun_ms = next(self._numbers), self._clock.monotonic_ms()
-        self._own.number = number
+        self._thread_state.number = number
         with self._lock:
-            self._under_way[number] = begun_ms
+            self._in_flight[number] = begun_ms
             if self._since_ms is None:
                 self._since_ms = begun_ms
         answered, refusal = True, None
@@ -59,27 +60,27 @@ class Calls:
             raise
         finally:
             with self._lock:
-                del self._under_way[number]
+                del self._in_flight[number]
                 self.refusal = refusal
                 if answered:
-                    self._since_ms = self._clock.monotonic_ms() if self._under_way else None
+                    self._since_ms = self._clock.monotonic_ms() if self._in_flight else None
 
     @property
     def silent_ms(self) -> int:
-        """Since the first call that came to nothing, when none got an answer since; 0 when all is well."""
+        """The time since the first unanswered call, or 0 if the bucket has responded since."""
         since_ms = self._since_ms
         return 0 if since_ms is None else self._clock.monotonic_ms() - since_ms
 
     @property
     def oldest_ms(self) -> int:
-        """Age of the oldest call under way; 0 without any."""
+        """The age of the oldest call in flight, or 0 if there is none."""
         with self._lock:
-            begun_ms = min(self._under_way.values(), default=None)
+            begun_ms = min(self._in_flight.values(), default=None)
         return 0 if begun_ms is None else self._clock.monotonic_ms() - begun_ms
 
 
 class WatchedUpload:
-    """An Upload whose calls are watched."""
+    """Reports the calls of an upload to an `AvailabilityTracker`."""
 
     def __init__(self, upload: Upload, calls: Calls) -> None:
         self._upload = upload
@@ -99,7 +100,7 @@ class WatchedUpload:
 
 
 class WatchedStore:
-    """The ObjectStore *plain*, its calls watched."""
+    """Wraps the store *plain* and reports its calls to an `AvailabilityTracker`."""
 
     def __init__(self, plain: ObjectStore, clock: Clock) -> None:
         self.plain = plain
@@ -145,26 +146,26 @@ class WatchedStore:
             return self.plain.head(key)
 
     def list(self, prefix: str, start_after: str | None = None) -> Iterator[ObjectInfo]:
-        return self._each(lambda: self.plain.list(prefix, start_after))
+        return self._track_listing(lambda: self.plain.list(prefix, start_after))
 
     def list_folders(self, prefix: str) -> Iterator[str]:
-        return self._each(lambda: self.plain.list_folders(prefix))
+        return self._track_listing(lambda: self.plain.list_folders(prefix))
 
-    def _each(self, begin: Callable[[], Iterator[Item]]) -> Iterator[Item]:
+    def _track_listing(self, begin: Callable[[], Iterator[Item]]) -> Iterator[Item]:
         with self.calls.one():
             items = begin()
-            found = next(items, None)
-        while found is not None:
-            yield found
+            item = next(items, None)
+        while item is not None:
+            yield item
             with self.calls.one():
-                found = next(items, None)
+                item = next(items, None)
 
     def delete(self, keys: Sequence[str]) -> tuple[DeleteOutcome, ...]:
         with self.calls.one():
             return self.plain.delete(keys)
 
     def list_uploads(self, prefix: str) -> Iterator[UploadInfo]:
-        return self._each(lambda: self.plain.list_uploads(prefix))
+        return self._track_listing(lambda: self.plain.list_uploads(prefix))
 
     def abort_upload(self, key: str, upload_id: str) -> None:
         with self.calls.one():

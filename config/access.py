@@ -1,4 +1,4 @@
-"""Settings of who may do what, how much, and where it is written down."""
+"""Settings for authorization (ACLs), client quotas and the audit log."""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,15 +12,15 @@ from tierd.config.section import Section, Setting
 
 @dataclass(frozen=True, slots=True)
 class Principals:
-    """`User:alice;User:bob`, or a list of them."""
+    """The type of a list of principals, written as `User:alice;User:bob` or as a TOML list."""
 
     @property
     def allowed(self) -> str:
-        return "TYPE:NAME, several with ; between them or as a list"
+        return "list of TYPE:NAME, separated by semicolons"
 
     def read(self, raw: object) -> tuple[Principal, ...]:
-        several = raw if isinstance(raw, list | tuple) else str(raw).split(";")
-        texts = [text.strip() for text in map(str, several)]
+        items = raw if isinstance(raw, list | tuple) else str(raw).split(";")
+        texts = [text.strip() for text in map(str, items)]
         return tuple(Principal.parse(text) for text in texts if text)
 
     def show(self, value: object) -> str:
@@ -28,45 +28,42 @@ class Principals:
 
 
 class Access(Section):
-    """Access rules, quotas, audit."""
-
     authorizer: Annotated[
         bool,
         Setting(
             "authorizer.enable",
             Switch(),
-            "Hold clients to the access rules that kafka-acls makes. Off: everybody may do everything, as in Kafka "
-            "without an authorizer.",
+            "Enforce ACLs (see kafka-acls). If false, every client may perform every operation.",
         ),
     ] = False
     super_users: Annotated[
         tuple[Principal, ...],
-        Setting("super.users", Principals(), "Who may do everything whatever the rules say, such as User:admin."),
+        Setting("super.users", Principals(), "Principals that bypass all ACLs, such as User:admin."),
     ] = ()
     allow_without_acl: Annotated[
         bool,
         Setting(
             "allow.everyone.if.no.acl.found",
             Switch(),
-            "With the authorizer: a resource about which there is no rule at all is open to everybody.",
+            "Allow all clients to access a resource that has no ACLs.",
         ),
     ] = False
     quota_windows: Annotated[
         int,
-        Setting("quota.window.num", Number(1, 1000), "Windows over which the rate of a client with a quota is taken."),
+        Setting("quota.window.num", Number(1, 1000), "Number of windows over which client quotas are measured."),
     ] = 11
     quota_window_s: Annotated[
-        int, Setting("quota.window.size.seconds", Number(1, 3600), "Length of each of these windows.")
+        int, Setting("quota.window.size.seconds", Number(1, 3600), "Length of each quota window.")
     ] = 1
     audit_file: Annotated[
         Path | None,
         Setting(
             "tierd.audit.file",
             Place(),
-            "File to which a line of JSON is added for each administrative act and each refusal; one that is renamed "
-            "by a log rotation is made again. Not set: none.",
+            "File for the JSON audit log of administrative operations and denied requests. Reopened after log "
+            "rotation.",
         ),
     ] = None
     audit_log: Annotated[
-        bool, Setting("tierd.audit.log", Switch(), "Write the same lines among the daemon's own on stderr.")
+        bool, Setting("tierd.audit.log", Switch(), "Write audit events to the daemon's log on stderr.")
     ] = False

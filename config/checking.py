@@ -1,4 +1,4 @@
-"""When the daemon looks by itself whether the bucket is whole: a daily window, and what a look may spend."""
+"""Settings for the daemon's scheduled bucket verification: its daily time window and its budget."""
 
 import re
 from dataclasses import dataclass
@@ -14,32 +14,32 @@ _MINUTE_MS: Final = 60_000
 
 @dataclass(frozen=True, slots=True)
 class DayWindow:
-    """Minutes of a UTC day, [begin, end); it may go over midnight."""
+    """A daily window [begin, end) in minutes since midnight UTC. It may span midnight."""
 
     begin: int
     end: int
 
     def left_ms(self, now_ms: int) -> int:
-        """How long it is still open at a wall clock time; 0: it is shut."""
+        """Return how long the window stays open after the wall clock time *now_ms*, or 0 if it is closed."""
         since_ms = (now_ms - self.begin * _MINUTE_MS) % DAY_MS
         return max((self.end - self.begin) * _MINUTE_MS % DAY_MS - since_ms, 0)
 
 
 def window_of(text: str) -> DayWindow:
-    """Of `HH:MM-HH:MM`. Raises ValueError."""
-    found = _WINDOW.fullmatch(text)
-    if found is None:
-        raise ValueError("not HH:MM-HH:MM")
-    first, first_minute, last, last_minute = map(int, found.groups())
+    """Parse `HH:MM-HH:MM`. Raise ValueError."""
+    match = _WINDOW.fullmatch(text)
+    if match is None:
+        raise ValueError("expected HH:MM-HH:MM")
+    first, first_minute, last, last_minute = map(int, match.groups())
     begin, end = first * 60 + first_minute, last * 60 + last_minute
     if begin == end:
-        raise ValueError("begins when it ends")
+        raise ValueError("the start and end times must differ")
     return DayWindow(begin, end)
 
 
 @dataclass(frozen=True, slots=True)
 class Window:
-    """`HH:MM-HH:MM`, kept as it is written; the value *none* is never."""
+    """The type of a daily window. The text is validated and kept unchanged; `none` means never."""
 
     @property
     def allowed(self) -> str:
@@ -56,34 +56,37 @@ class Window:
 
 
 class Checking(Section):
-    """What `tierd verify` does at a command, by the clock."""
+    """Settings for running the checks of `tierd verify` on a schedule."""
 
     window: Annotated[
         str | None,
         Setting(
             "remote.verify.window",
             Window(),
-            "When the daemon looks each day whether the bucket is whole; what is not done by its end goes on the next "
-            "day. none: only `tierd verify` does it.",
+            "Daily window in which the daemon verifies the bucket. An unfinished run resumes the next day. Not set: "
+            "never.",
         ),
     ] = None
     every_ms: Annotated[
         int,
-        Setting(
-            "remote.verify.interval.ms", Number(0, unit=MILLIS), "Time from a look that is complete to the next one."
-        ),
+        Setting("remote.verify.interval.ms", Number(0, unit=MILLIS), "Time from a completed verification to the next."),
     ] = 7 * DAY_MS
     deep: Annotated[
-        bool, Setting("remote.verify.deep", Switch(), "Read every byte, as `tierd verify --deep`; costs a GET of all.")
+        bool, Setting("remote.verify.deep", Switch(), "Download and check every byte, like `tierd verify --deep`.")
     ] = False
     sample_percent: Annotated[
-        int, Setting("remote.verify.sample.percent", Number(1, 100), "Share of the segments, another one each time.")
+        int,
+        Setting(
+            "remote.verify.sample.percent",
+            Number(1, 100),
+            "Percentage of segments to verify. Each run picks a new sample.",
+        ),
     ] = 100
     requests: Annotated[
         int | None,
-        Setting("remote.verify.budget.requests", Number(1, none=-1), "Requests in one window at most."),
+        Setting("remote.verify.budget.requests", Number(1, none=-1), "Maximum requests per window."),
     ] = None
     bytes: Annotated[
         int | None,
-        Setting("remote.verify.budget.bytes", Number(1, unit=BYTES, none=-1), "Bytes read in one window at most."),
+        Setting("remote.verify.budget.bytes", Number(1, unit=BYTES, none=-1), "Maximum bytes downloaded per window."),
     ] = None

@@ -1,4 +1,4 @@
-"""Settings on their way: what was said so far, by whichever source, and what was wrong with it."""
+"""The unvalidated settings collected from all sources during loading, and the problems found so far."""
 
 from dataclasses import dataclass, field
 
@@ -8,7 +8,7 @@ from tierd.config.problem import Problem, quoted
 @dataclass(slots=True)
 class Draft:
     daemon: dict[str, object] = field(default_factory=dict)
-    """By dotted path."""
+    """Daemon settings by dotted path."""
     defaults: dict[str, str] = field(default_factory=dict)
     set_overrides: dict[str, str] = field(default_factory=dict)
     topics: dict[str, dict[str, str]] = field(default_factory=dict)

@@ -1,4 +1,4 @@
-"""Settings of what is done to segments on their way into the bucket."""
+"""Settings for client-side encryption of uploaded segments."""
 
 from pathlib import Path
 from typing import Annotated
@@ -16,8 +16,8 @@ class Encryption(Section):
         Setting(
             "remote.encryption.key.files",
             Places(none=True),
-            "Private RSA keys in PEM, under which the data keys of segments in the bucket are wrapped. A key's id is "
-            "its file's name without the ending (key1.pem: key1). All that segments still use must be there.",
+            "PEM files of the RSA private keys that encrypt segments. A key's id is its file name without the "
+            "extension. Keep every key that segments still use.",
         ),
     ] = ()
     active: Annotated[
@@ -25,6 +25,6 @@ class Encryption(Section):
         Setting(
             "remote.encryption.key.active",
             Text(),
-            "Id of the key for new segments, all of which are encrypted then (docs/keys.md). Not set: none is.",
+            "Id of the key that encrypts new segments (see `tierd keys`). Not set: no encryption.",
         ),
     ] = None

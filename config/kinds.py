@@ -1,7 +1,7 @@
-"""Kinds of setting values: how each is read from a file or a client, checked, written back and described.
+"""The value types of settings: numbers, booleans, choices and text. Each parses, validates and formats its values.
 
-`read` takes what a file or `--set` gives, units allowed; `read_kafka` takes a client's text, as strict as Kafka.
-Both raise ValueError with a reason in Kafka's words (recorded in produce-cases.jsonl where they name a rule).
+`read` accepts values from tierd.toml or `--set`, which may have units. `read_kafka` accepts a client's text and is as
+strict as Kafka. Both raise ValueError, with Kafka's own message where it has one (see produce-cases.jsonl).
 """
 
 import math
@@ -20,17 +20,17 @@ Value = int | float | bool | str | frozenset[str] | None
 class Kind(Protocol):
     @property
     def allowed(self) -> str:
-        """What may be written, in words."""
+        """A description of the valid values, for errors and the settings reference."""
 
     def read(self, raw: object) -> Value: ...
 
     def read_kafka(self, text: str) -> Value: ...
 
     def text(self, value: Value) -> str:
-        """As Kafka writes it; `read_kafka` gives the same value again."""
+        """Format *value* as Kafka does. `read_kafka` parses the result."""
 
     def show(self, value: Value) -> str:
-        """As people read it; `read` gives the same value again."""
+        """Format *value* for display. `read` parses the result."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,14 +41,22 @@ class Unit:
     show: Callable[[int], str]
 
 
-COUNT = Unit("whole number", "", int, str)
+def _parse_count(text: str) -> int:
+    try:
+        return int(text)
+    except ValueError:
+        raise ValueError("expected a whole number without a unit") from None
+
+
+COUNT = Unit("integer", "10", _parse_count, str)
+MINUTES = Unit("minutes", "60", _parse_count, str)
 BYTES = Unit("size", "64MiB", parse_bytes, show_bytes)
 MILLIS = Unit("duration", "7d", parse_ms, show_ms)
 
 
 @dataclass(frozen=True, slots=True)
 class Number:
-    """A whole number in [least, most], with a unit; the value *none* stands for no limit and is read as None."""
+    """An integer in [least, most] with a unit. The value *none* means "no limit" and is read as None."""
 
     least: int
     most: int = LONG_MAX
@@ -57,14 +65,15 @@ class Number:
 
     @property
     def allowed(self) -> str:
-        what = self.unit.name + (f" such as {self.unit.example}" if self.unit.example else "")
         top = f" to {self._show_bound(self.most)}" if self.most not in (INT_MAX, LONG_MAX) else " or more"
-        none = "" if self.none is None else "; -1 = none" if self.none == -1 else "; none"
-        return f"{what}, {self._show_bound(self.least)}{top}{none}"
+        none = "" if self.none is None else "; or none"
+        if self.none is not None and self.least <= self.none <= 0:
+            none = "; -1 = unlimited" if self.none else "; 0 = off"
+        return f"{self.unit.name}, {self._show_bound(self.least)}{top}{none}"
 
     def read(self, raw: object) -> Value:
         if isinstance(raw, bool) or not isinstance(raw, int | str):
-            raise ValueError("not a number")
+            raise ValueError(f"expected a value such as {self.unit.example}")
         if raw == "none" and self.none is not None:
             return None
         return self._checked(self.unit.parse(raw) if isinstance(raw, str) else raw)
@@ -118,7 +127,7 @@ class Ratio:
             ratio = float(text)
         except ValueError:
             raise ValueError("Not a number of type DOUBLE") from None
-        if not ratio >= 0:  # also not-a-number
+        if not ratio >= 0:  # also true for NaN
             raise ValueError("Value must be at least 0")
         if ratio > 1:
             raise ValueError("Value must be no more than 1")
@@ -132,7 +141,7 @@ class Ratio:
 
 @dataclass(frozen=True, slots=True)
 class Price:
-    """An amount of money, in whatever currency: a number of 0 or more."""
+    """A non-negative amount of money in any currency."""
 
     @property
     def allowed(self) -> str:
@@ -150,14 +159,12 @@ class Price:
         return price
 
     def show(self, value: Value) -> str:
-        """Without an exponent: prices are small."""
+        """Avoid exponent notation, which small prices would otherwise get."""
         return f"{value:.12f}".rstrip("0").rstrip(".")
 
 
 @dataclass(frozen=True, slots=True)
 class Switch:
-    """true or false."""
-
     @property
     def allowed(self) -> str:
         return "true or false"
@@ -181,7 +188,7 @@ class Switch:
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """One word out of several."""
+    """One of a fixed set of words."""
 
     words: tuple[str, ...]
 
@@ -205,24 +212,24 @@ class Choice:
 
 @dataclass(frozen=True, slots=True)
 class Words:
-    """A set of words, written with commas, shown in the order of *words*; a TOML list is fine too."""
+    """A subset of *words*, written with commas or as a TOML list. It is displayed in the order of *words*."""
 
     words: tuple[str, ...]
     none: bool = False
-    """Whether it may be empty."""
+    """Whether the set may be empty."""
 
     @property
     def allowed(self) -> str:
-        return "any of " + ", ".join(self.words) + ", with commas" + (", or nothing" if self.none else "")
+        return "list of " + ", ".join(self.words) + ("; may be empty" if self.none else "")
 
     def read(self, raw: object) -> Value:
         return self.read_kafka(",".join(map(str, raw)) if isinstance(raw, list | frozenset) else str(raw))
 
     def read_kafka(self, text: str) -> Value:
-        found = frozenset(word.strip() for word in text.split(",") if word.strip())
-        if not found <= set(self.words) or not (found or self.none):
+        chosen = frozenset(word.strip() for word in text.split(",") if word.strip())
+        if not chosen <= set(self.words) or not (chosen or self.none):
             raise ValueError(f"String must be one of: {', '.join(sorted(self.words))}")
-        return found
+        return chosen
 
     def text(self, value: Value) -> str:
         return ",".join(word for word in self.words if isinstance(value, frozenset) and word in value)
@@ -232,7 +239,7 @@ class Words:
 
 @dataclass(frozen=True, slots=True)
 class Text:
-    """Anything; kept as it is."""
+    """Any string."""
 
     @property
     def allowed(self) -> str:
@@ -240,7 +247,7 @@ class Text:
 
     def read(self, raw: object) -> Value:
         if not isinstance(raw, str):
-            raise ValueError("not a text: put it in quotes")
+            raise ValueError("expected a string: put the value in quotes")
         return raw
 
     def read_kafka(self, text: str) -> Value:

@@ -1,4 +1,4 @@
-"""Listeners: where clients come in, and what each asks of them (TLS, SASL)."""
+"""Settings of the Kafka listeners: addresses, TLS, SASL and connection limits."""
 
 from pathlib import Path
 from typing import Annotated
@@ -16,37 +16,35 @@ MECHANISMS = ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", "OAUTHBEARER")
 
 
 class Tls(Section):
-    """What is shown to clients of an SSL or SASL_SSL listener, and asked of them."""
+    """The TLS settings of an SSL or SASL_SSL listener."""
 
     certificate: Annotated[
         Path | None,
         Setting(
             "listener.ssl.certificate.location",
             Place(),
-            "PEM file: the certificate, then those between it and its root. Needed for SSL and SASL_SSL. This file, "
-            "the key and the CA are read again when they change.",
+            "PEM file with the server's certificate chain. Required for SSL and SASL_SSL. The certificate, key and "
+            "CA files are reloaded when they change.",
         ),
     ] = None
     key: Annotated[
         Path | None,
-        Setting(
-            "listener.ssl.key.location", Place(), "PEM file with its key; not set: it is in the certificate's file."
-        ),
+        Setting("listener.ssl.key.location", Place(), "PEM file with the private key. Not set: the certificate file."),
     ] = None
     key_password: Annotated[
         SecretStr | None,
-        Setting("listener.ssl.key.password", Secret(), "What the key is encrypted with. Never with --set."),
+        Setting("listener.ssl.key.password", Secret(), "Password of the private key."),
     ] = None
     ca: Annotated[
         Path | None,
-        Setting("listener.ssl.ca.location", Place(), "PEM file: who may have signed the certificates of clients."),
+        Setting("listener.ssl.ca.location", Place(), "PEM file with the CAs that sign client certificates."),
     ] = None
     client_auth: Annotated[
         str,
         Setting(
             "listener.ssl.client.auth",
             Choice(("none", "requested", "required")),
-            "Whether clients show a certificate. Requested: who shows none is User:ANONYMOUS.",
+            "Whether clients must present a certificate. A client without one is User:ANONYMOUS.",
         ),
     ] = "none"
     mapping_rules: Annotated[
@@ -54,30 +52,32 @@ class Tls(Section):
         Setting(
             "listener.ssl.principal.mapping.rules",
             Text(),
-            "How a certificate's name becomes that of a user, in Kafka's form: RULE:pattern/replacement/[L|U] or "
-            "DEFAULT, with commas; the first that matches counts.",
+            "Comma-separated rules that map a certificate's subject to a user name, as in Kafka: "
+            "RULE:pattern/replacement/[L|U] or DEFAULT. The first match applies.",
         ),
     ] = "DEFAULT"
 
 
 class OAuth(Section):
-    """Tokens of the mechanism OAUTHBEARER: JWTs, signed with RS256, ES256 and the like."""
+    """Settings of the OAUTHBEARER mechanism, whose tokens are JWTs signed with RS256, ES256 or similar."""
 
     jwks: Annotated[
         Path | None,
         Setting(
             "listener.sasl.oauthbearer.jwks.location",
             Place(),
-            "JSON file with the keys (JWKS) that tokens are signed with; read again when it changes.",
+            "JWKS file with the keys that verify tokens. Reloaded when it changes.",
         ),
     ] = None
     issuer: Annotated[
-        str | None, Setting("listener.sasl.oauthbearer.expected.issuer", Text(), "What `iss` of a token must be.")
+        str | None, Setting("listener.sasl.oauthbearer.expected.issuer", Text(), "Required `iss` claim of a token.")
     ] = None
     audience: Annotated[
         str | None,
         Setting(
-            "listener.sasl.oauthbearer.expected.audience", Text(), "One of these, with commas, must be in its `aud`."
+            "listener.sasl.oauthbearer.expected.audience",
+            Text(),
+            "Comma-separated audiences. A token's `aud` must contain one.",
         ),
     ] = None
     clock_skew_s: Annotated[
@@ -85,27 +85,27 @@ class OAuth(Section):
         Setting(
             "listener.sasl.oauthbearer.clock.skew.seconds",
             Number(0, 3600),
-            "So far the issuer's clock may be from this one.",
+            "Allowed clock difference to the token issuer.",
         ),
     ] = 30
     sub_claim: Annotated[
-        str, Setting("listener.sasl.oauthbearer.sub.claim.name", Text(), "The claim that names the user.")
+        str, Setting("listener.sasl.oauthbearer.sub.claim.name", Text(), "Claim that holds the user name.")
     ] = "sub"
 
 
 class Sasl(Section):
-    """How clients of a SASL listener say who they are."""
+    """The authentication settings of a SASL listener."""
 
     mechanisms: Annotated[
         frozenset[str],
-        Setting("listener.sasl.enabled.mechanisms", Words(MECHANISMS), "What clients may choose from."),
+        Setting("listener.sasl.enabled.mechanisms", Words(MECHANISMS), "SASL mechanisms offered to clients."),
     ] = frozenset({"SCRAM-SHA-256", "SCRAM-SHA-512"})
     max_receive_bytes: Annotated[
         int,
         Setting(
             "listener.sasl.server.max.receive.size",
             Number(4 * KIB, 16 * MIB, BYTES),
-            "Largest request before a client is authenticated.",
+            "Maximum request size before authentication.",
         ),
     ] = 512 * KIB
     max_reauth_ms: Annotated[
@@ -113,7 +113,7 @@ class Sasl(Section):
         Setting(
             "listener.connections.max.reauth.ms",
             Number(0, unit=MILLIS),
-            "After so long a client must authenticate again (they do it by themselves); 0: never, but tokens expire.",
+            "Interval at which clients must reauthenticate. 0: only when a token expires.",
         ),
     ] = 0
     failure_delay_ms: Annotated[
@@ -121,38 +121,37 @@ class Sasl(Section):
         Setting(
             "listener.connection.failed.authentication.delay.ms",
             Number(0, 60_000, MILLIS),
-            "A failed authentication is answered, and its connection closed, only after this.",
+            "Delay before a failed authentication is answered and its connection closed.",
         ),
     ] = 100
     oauth: OAuth = OAuth()
 
 
 class Endpoint(Section):
-    """One place where Kafka clients come in."""
+    """The settings that each listener has of its own."""
 
     address: Annotated[
         HostPort,
-        Setting("listener.address", Address(), "Where Kafka clients connect (--listen). Port 0 takes a free one."),
+        Setting("listener.address", Address(), "Address for Kafka clients (--listen). Port 0 picks a free port."),
     ] = _LISTEN
     advertised: Annotated[
         HostPort | None,
         Setting(
             "listener.advertised",
             Address(),
-            "What clients are told to connect to (--advertise), when not listener.address. Port 0: the real one.",
+            "Address advertised to clients (--advertise). Not set: listener.address. Port 0: the bound port.",
         ),
     ] = None
     security_protocol: Annotated[
         str,
-        Setting("listener.security.protocol", Choice(PROTOCOLS), "Whether it speaks TLS, and asks clients for SASL."),
+        Setting("listener.security.protocol", Choice(PROTOCOLS), "Whether the listener uses TLS and SASL."),
     ] = "PLAINTEXT"
     allow_anonymous: Annotated[
         bool,
         Setting(
             "listener.allow.anonymous",
             Switch(),
-            "Listen beyond this machine although clients are not authenticated: on PLAINTEXT, or SSL without required "
-            "certificates.",
+            "Allow listening on a non-loopback address without client authentication.",
         ),
     ] = False
     tls: Tls = Tls()
@@ -176,28 +175,28 @@ class Endpoint(Section):
 
     @property
     def authenticates(self) -> bool:
-        """Whether nobody stays anonymous."""
+        """Whether every client must authenticate."""
         return self.asks_sasl or (self.speaks_tls and self.tls.client_auth == "required")
 
     def advertise(self, bound_port: int) -> HostPort:
-        """What clients are told, once the port is known."""
-        told = self.advertised or HostPort(self.host, bound_port)
-        return told if told.port else HostPort(told.host, bound_port)
+        """Return the address to advertise to clients, given the port that was bound."""
+        address = self.advertised or HostPort(self.host, bound_port)
+        return address if address.port else HostPort(address.host, bound_port)
 
 
 class Listener(Endpoint):
-    """The listener that is always there, and what all share. Others: `[listeners.NAME]`."""
+    """The default listener, and the limits shared by all listeners. Additional ones are in `[listeners.NAME]`."""
 
     name: Annotated[
         str | None,
-        Setting("listener.name", Text(), "Its name; not set: that of its security protocol."),
+        Setting("listener.name", Text(), "Name of the listener. Not set: its security protocol."),
     ] = None
     max_connections: Annotated[
         int,
         Setting(
             "listener.max.connections",
             Number(1, 1_000_000),
-            "Connections at a time, over all listeners; one more is closed at once.",
+            "Maximum connections across all listeners.",
         ),
     ] = 10_000
     max_connections_per_ip: Annotated[
@@ -205,7 +204,7 @@ class Listener(Endpoint):
         Setting(
             "listener.max.connections.per.ip",
             Number(1, INT_MAX),
-            "Connections at a time from one address, over all listeners; one more is closed at once.",
+            "Maximum connections per client address, across all listeners.",
         ),
     ] = INT_MAX
     max_frame_bytes: Annotated[
@@ -213,7 +212,7 @@ class Listener(Endpoint):
         Setting(
             "listener.max.frame.bytes",
             Number(16 * KIB, GIB, BYTES),
-            "Largest request; the connection of a larger one is closed.",
+            "Maximum request size. A larger request closes the connection.",
         ),
     ] = 100 * MIB
     max_in_flight_bytes: Annotated[
@@ -221,14 +220,14 @@ class Listener(Endpoint):
         Setting(
             "listener.max.in.flight.bytes",
             Number(MIB, unit=BYTES),
-            "Bytes of requests being received at a time, over all connections, beside 4 KiB each (22 KiB with TLS). A "
-            "request without room waits, small ones go first, and who sends below 16 KiB/s is closed while others "
-            "wait. A quarter of this and the largest request have room in any case. Answers that clients do not take "
-            "may hold as much again; then who holds most is closed.",
+            "Memory for incoming requests across all connections, in addition to 4 KiB per connection (22 KiB with "
+            "TLS). A quarter of it, and one request of the maximum size, can always proceed. Other requests wait, "
+            "smallest first, while clients that send below 16 KiB/s are disconnected. Unread responses have a "
+            "separate limit of this size; beyond it, the client with the most is disconnected.",
         ),
     ] = 256 * MIB
     idle_ms: Annotated[
-        int, Setting("listener.idle.ms", Number(1_000, unit=MILLIS), "A connection silent for this long is closed.")
+        int, Setting("listener.idle.ms", Number(1_000, unit=MILLIS), "Idle time after which a connection is closed.")
     ] = 600_000
 
     @property

@@ -1,7 +1,8 @@
-"""From the command line and tierd.toml to Settings, or one error that names every problem.
+"""Builds `Settings` from the command line and tierd.toml, and reports all problems in one error.
 
-Stronger first: an option of its own (--listen) > --set > the file > built in. Relative paths in the file start
-from the file's folder, those on the command line from the current one.
+The precedence, from highest to lowest, is a dedicated option such as --listen, then --set, the file, and the built-in
+default. Relative paths in the file are resolved against its directory, and those on the command line against the
+current directory.
 """
 
 import re
@@ -29,7 +30,7 @@ from tierd.config.watch import CLIENT, Properties, is_secret
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Options:
-    """What stood on the command line; None and empty where nothing stood."""
+    """The options given on the command line. Those not given are None or empty."""
 
     config: Path | None = None
     data: tuple[Path, ...] = ()
@@ -42,11 +43,11 @@ class Options:
     node_id: int | None = None
     bootstrap: str | None = None
     sets: tuple[str, ...] = ()
-    """KEY=VALUE each."""
+    """The KEY=VALUE argument of each --set."""
 
 
 class SettingsError(Usage):
-    """The settings are wrong; `problems` has all of them, the text one a line."""
+    """The settings are invalid. The message has one line for each of `problems`."""
 
     def __init__(self, problems: list[Problem]) -> None:
         super().__init__("\n".join(map(str, problems)))
@@ -54,19 +55,19 @@ class SettingsError(Usage):
 
 
 def load(options: Options, *, base: Path | None = None, need_data: bool = False) -> Settings:
-    """Settings of the daemon. Raises SettingsError with every problem; reads tierd.toml, in mode watch also
-    Kafka's server.properties, and nothing else.
+    """Return the daemon's settings, or raise SettingsError with every problem.
 
-    *base* is what relative paths on the command line start from: the current directory. Verbs that only look for
-    a daemon's files are content with a state directory; those that run one *need_data*.
+    This reads tierd.toml and, in watch mode, the Kafka broker's configuration. *base* replaces the current directory
+    for relative paths on the command line. Commands that run a daemon pass *need_data*; for the others, a state
+    directory is sufficient.
     """
-    here = base or Path.cwd()
+    cwd = base or Path.cwd()
     draft = Draft()
     if options.config is not None:
-        _read_file(draft, absolute(options.config, here))
-    for one in options.sets:
-        _read_set(draft, one, here)
-    _read_options(draft, options, here)
+        _read_file(draft, absolute(options.config, cwd))
+    for assignment in options.sets:
+        _read_set(draft, assignment, cwd)
+    _read_options(draft, options, cwd)
     place(draft, need_data=need_data)
     settings = _build(draft)
     if settings is not None:
@@ -80,105 +81,109 @@ def _read_file(draft: Draft, path: Path) -> None:
     try:
         raw = tomllib.loads(path.read_text("utf-8"))
     except OSError as error:
-        draft.wrong(str(path), None, f"cannot be read: {error.strerror}")
+        draft.wrong(str(path), None, f"cannot read the file: {error.strerror}")
         return
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
-        draft.wrong(str(path), None, f"is not TOML: {error}")
+        draft.wrong(str(path), None, f"invalid TOML: {error}")
         return
     defaults, topics = raw.pop("defaults", {}), raw.pop("topics", {})
-    for name, value in _flat(raw):
-        _daemon_value(draft, name, value, path.parent)
-    _topic_table(draft, "defaults", defaults, draft.defaults)
+    for name, value in _flatten(raw):
+        _set_daemon_value(draft, name, value, path.parent)
+    _read_topic_table(draft, "defaults", defaults, draft.defaults)
     if not isinstance(topics, dict):
-        draft.wrong("topics", topics, 'must be tables: [topics."NAME"]')
+        draft.wrong("topics", topics, 'must be a table for each topic: [topics."NAME"]')
         return
     for topic, table in topics.items():
-        if _is_name(draft, f'topics."{topic}"', topic):
-            _topic_table(draft, f'topics."{topic}"', table, draft.topics.setdefault(topic, {}))
+        if _check_topic_name(draft, f'topics."{topic}"', topic):
+            _read_topic_table(draft, f'topics."{topic}"', table, draft.topics.setdefault(topic, {}))
 
 
-def _is_name(draft: Draft, path: str, topic: str) -> bool:
+def _check_topic_name(draft: Draft, path: str, topic: str) -> bool:
     reason = name_problem(topic)
     if reason is not None:
         draft.wrong(path, None, reason)
     return reason is None
 
 
-def _flat(table: Mapping[str, Any], above: str = "") -> Iterator[tuple[str, object]]:
-    """Bare dotted keys make tables in TOML, quoted ones do not: both become one dotted path."""
+def _flatten(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, object]]:
+    """Yield (dotted path, value). In TOML, bare dotted keys create nested tables and quoted ones do not."""
     for key, value in table.items():
-        path = f"{above}{key}"
+        path = f"{prefix}{key}"
         if isinstance(value, dict):
-            yield from _flat(value, f"{path}.")
+            yield from _flatten(value, f"{path}.")
         else:
             yield path, value
 
 
-def _daemon_value(draft: Draft, path: str, value: object, base: Path) -> None:
-    where = _where(path)
-    if where is None:
-        draft.wrong(path, None, _unknown(path, _WHERE))
+def _set_daemon_value(draft: Draft, path: str, value: object, base: Path) -> None:
+    field = _find_field(path)
+    if field is None:
+        draft.wrong(path, None, _describe_unknown(path, _FIELDS))
     elif path == "remote.url" and without_credentials(str(value)) != str(value):
         draft.wrong(path, value, _CREDENTIALS_IN_URL)
     elif path == "remote.s3.endpoint" and isinstance(value, str):
         draft.daemon[path] = without_credentials(value)  # botocore ignores them, and the endpoint appears in messages
-    elif isinstance(where.setting.kind, Properties):
-        _property(draft, where.setting.path, path, value)
-    elif isinstance(where.setting.kind, Place | Places) or path == "remote.url":
-        draft.daemon[path] = _located(where, value, base)
+    elif isinstance(field.setting.kind, Properties):
+        _set_property(draft, field.setting.path, path, value)
+    elif isinstance(field.setting.kind, Place | Places) or path == "remote.url":
+        draft.daemon[path] = _make_absolute(field, value, base)
     else:
         draft.daemon[path] = value
 
 
-def _property(draft: Draft, table: str, path: str, value: object) -> None:
-    """One of a table whose names are not ours."""
+def _set_property(draft: Draft, table: str, path: str, value: object) -> None:
+    """Set one entry of a table with free-form names, such as `watch.client`."""
     values = draft.daemon.setdefault(table, {})
     if path == table and value == "":
-        return  # as an empty one is shown
+        return  # this is how an empty table is displayed
     if path == table or not isinstance(values, dict):
-        draft.wrong(path, None, f"is a table: write {table}.NAME")
+        draft.wrong(path, None, f"is a table: set {table}.NAME instead")
     else:
         values[path.removeprefix(f"{table}.")] = value
 
 
-def _where(path: str) -> Where | None:
-    """`listeners.NAME.x` is what `listener.x` is, but of another one."""
+def _find_field(path: str) -> Where | None:
+    """Return the field for *path*. `listeners.NAME.x` has the same definition as `listener.x`."""
     if path.startswith(f"{CLIENT}."):
-        return _WHERE[CLIENT]
-    above, _, rest = path.partition(".")
+        return _FIELDS[CLIENT]
+    section, _, rest = path.partition(".")
     name, _, setting = rest.partition(".")
-    if above == "listeners" and LISTENER_NAME.fullmatch(name):
-        return _OF_LISTENERS.get(f"listener.{setting}")
-    return _WHERE.get(path)
+    if section == "listeners" and LISTENER_NAME.fullmatch(name):
+        return _LISTENER_FIELDS.get(f"listener.{setting}")
+    return _FIELDS.get(path)
 
 
-def _located(where: Where, value: object, base: Path) -> object:
-    """A path or `file:` URL made absolute; what is neither is left for the check to refuse."""
-    if isinstance(where.setting.kind, Places):
-        several = value if isinstance(value, list) else [value]
-        return [_located_one(one, base) for one in several]
-    if where.setting.path == "remote.url":
+def _make_absolute(field: Where, value: object, base: Path) -> object:
+    """Make a path or `file:` URL absolute. Any other value is returned unchanged, for validation to reject."""
+    if isinstance(field.setting.kind, Places):
+        paths = value if isinstance(value, list) else [value]
+        return [_make_path_absolute(path, base) for path in paths]
+    if field.setting.path == "remote.url":
         return absolute_bucket(value, base) if isinstance(value, str) else value
-    return _located_one(value, base)
+    return _make_path_absolute(value, base)
 
 
-def _located_one(value: object, base: Path) -> object:
+def _make_path_absolute(value: object, base: Path) -> object:
     return absolute(Path(value), base) if isinstance(value, str) and value else value
 
 
-def _topic_table(draft: Draft, above: str, table: object, into: dict[str, str]) -> None:
+def _read_topic_table(draft: Draft, table_path: str, table: object, into: dict[str, str]) -> None:
     if not isinstance(table, dict):
-        draft.wrong(above, table, "must be a table")
+        draft.wrong(table_path, table, "must be a table")
         return
-    for name, value in _flat(table):
-        _topic_value(draft, f"{above}.{name}", name, value, into)
+    for name, value in _flatten(table):
+        _set_topic_value(draft, f"{table_path}.{name}", name, value, into)
 
 
-def _topic_value(draft: Draft, path: str, name: str, value: object, into: dict[str, str]) -> None:
+def _set_topic_value(draft: Draft, path: str, name: str, value: object, into: dict[str, str]) -> None:
     rule = BY_NAME.get(name)
     if rule is None:
-        quote = "; a topic name with dots needs quotes" if path.startswith("topics.") and _ends_known(name) else ""
-        draft.wrong(path, None, _unknown(name, BY_NAME) + quote)
+        quote = (
+            "; a topic name with dots needs quotes"
+            if path.startswith("topics.") and _ends_with_setting_name(name)
+            else ""
+        )
+        draft.wrong(path, None, _describe_unknown(name, BY_NAME) + quote)
         return
     try:
         into[name] = rule.kind.text(rule.kind.read(value))
@@ -186,7 +191,7 @@ def _topic_value(draft: Draft, path: str, name: str, value: object, into: dict[s
         draft.wrong(path, value, f"{error} ({rule.kind.allowed})")
 
 
-def _ends_known(name: str) -> bool:
+def _ends_with_setting_name(name: str) -> bool:
     return any(name.endswith(f".{known}") for known in BY_NAME)
 
 
@@ -195,27 +200,27 @@ def _read_set(draft: Draft, text: str, base: Path) -> None:
     path = path.strip()
     name = re.split(r"[\s:]", path)[0]  # what follows another separator may be a secret
     if not equals or not path or name != path:
-        draft.wrong(f"--set {name}", None, "write KEY=VALUE")
+        draft.wrong(f"--set {name}", None, "expected KEY=VALUE")
     elif path in BY_NAME:
-        _topic_value(draft, path, path, value, draft.set_overrides)
+        _set_topic_value(draft, path, path, value, draft.set_overrides)
     elif path.startswith("defaults."):
-        _topic_value(draft, path, path.removeprefix("defaults."), value, draft.set_overrides)
+        _set_topic_value(draft, path, path.removeprefix("defaults."), value, draft.set_overrides)
     elif path.startswith("topics."):
         _set_topic(draft, path, value)
-    elif (where := _where(path)) is not None and _is_secret(where, path):
+    elif (field := _find_field(path)) is not None and _is_secret(field, path):
         draft.wrong(
             path,
             None,
-            "a secret on a command line can be read by everyone here: put it in tierd.toml or the environment",
+            "other users can see secrets on a command line: put it in tierd.toml or the environment",
         )
-    elif where is not None:
-        _daemon_value(draft, path, value, base)
+    elif field is not None:
+        _set_daemon_value(draft, path, value, base)
     else:
-        draft.wrong(path, None, _unknown(path, {**_WHERE, **BY_NAME}))
+        draft.wrong(path, None, _describe_unknown(path, {**_FIELDS, **BY_NAME}))
 
 
-def _is_secret(where: Where, path: str) -> bool:
-    kind = where.setting.kind
+def _is_secret(field: Where, path: str) -> bool:
+    kind = field.setting.kind
     return isinstance(kind, Secret) or (isinstance(kind, Properties) and is_secret(path))
 
 
@@ -223,14 +228,14 @@ def _set_topic(draft: Draft, path: str, value: str) -> None:
     rest = path.removeprefix("topics.")
     name = max((name for name in BY_NAME if rest.endswith(f".{name}")), key=len, default=None)
     if name is None:
-        draft.wrong(path, None, "write topics.TOPIC.SETTING=VALUE")
+        draft.wrong(path, None, "expected topics.TOPIC.SETTING=VALUE")
         return
     topic = rest.removesuffix(f".{name}").strip("\"'")
-    if _is_name(draft, path, topic):
-        _topic_value(draft, path, name, value, draft.topics.setdefault(topic, {}))
+    if _check_topic_name(draft, path, topic):
+        _set_topic_value(draft, path, name, value, draft.topics.setdefault(topic, {}))
 
 
-def _read_options(draft: Draft, options: Options, here: Path) -> None:
+def _read_options(draft: Draft, options: Options, cwd: Path) -> None:
     given: dict[str, object] = {
         "data": list(map(str, options.data)) or None,
         "state": str(options.state) if options.state else None,
@@ -244,49 +249,50 @@ def _read_options(draft: Draft, options: Options, here: Path) -> None:
     }
     for path, value in given.items():
         if value is not None:
-            _daemon_value(draft, path, value, here)
+            _set_daemon_value(draft, path, value, cwd)
 
 
 def _build(draft: Draft) -> Settings | None:
     nested: dict[str, Any] = {}
     for path, value in draft.daemon.items():
         if not path.startswith("listeners."):
-            _put(nested, _WHERE[path].attributes, value)
-    nested["listeners"] = _listeners(draft.daemon)
+            _set_nested(nested, _FIELDS[path].attributes, value)
+    nested["listeners"] = _build_listeners(draft.daemon)
     try:
         return Settings(**nested, defaults=draft.defaults, set_overrides=draft.set_overrides, topics=draft.topics)
     except ValidationError as error:
-        for one in error.errors(include_url=False):
-            path = _path_of(tuple(map(str, one["loc"])))
-            where = _where(path)
-            assert where is not None
-            if path in draft.daemon:  # not what a listener only takes over
-                given = None if isinstance(where.setting.kind, Secret | Properties) else one["input"]
-                reason = one["msg"].removeprefix("Value error, ")
-                draft.wrong(path, given, f"{reason} ({where.setting.kind.allowed})")
+        for detail in error.errors(include_url=False):
+            path = _path_of(tuple(map(str, detail["loc"])))
+            field = _find_field(path)
+            assert field is not None
+            # skip values that a named listener only inherits; they are reported once, for `[listener]`
+            if path in draft.daemon:
+                given = None if isinstance(field.setting.kind, Secret | Properties) else detail["input"]
+                reason = detail["msg"].removeprefix("Value error, ")
+                draft.wrong(path, given, f"{reason} ({field.setting.kind.allowed})")
         return None
 
 
-def _put(nested: dict[str, Any], attributes: Sequence[str], value: object) -> None:
-    *above, last = attributes
+def _set_nested(nested: dict[str, Any], attributes: Sequence[str], value: object) -> None:
+    *parents, last = attributes
     table = nested
-    for name in above:
+    for name in parents:
         table = table.setdefault(name, {})
     table[last] = value
 
 
-def _listeners(daemon: Mapping[str, object]) -> dict[str, dict[str, Any]]:
-    """Of each that the file names: what it says, and of TLS and SASL what it leaves to `[listener]`."""
+def _build_listeners(daemon: Mapping[str, object]) -> dict[str, dict[str, Any]]:
+    """Return the values of each named listener, which inherits TLS and SASL settings from `[listener]`."""
     names = {path.split(".")[1] for path in daemon if path.startswith("listeners.")}
-    found: dict[str, dict[str, Any]] = {}
+    listeners: dict[str, dict[str, Any]] = {}
     for name in sorted(names):
-        table = found[name] = {}
-        for path, where in _OF_LISTENERS.items():
+        table = listeners[name] = {}
+        for path, field in _LISTENER_FIELDS.items():
             own = f"listeners.{name}.{path.removeprefix('listener.')}"
-            shared = path if len(where.attributes) > 2 else own
+            shared = path if len(field.attributes) > 2 else own
             if own in daemon or shared in daemon:
-                _put(table, where.attributes[1:], daemon[own if own in daemon else shared])
-    return found
+                _set_nested(table, field.attributes[1:], daemon[own if own in daemon else shared])
+    return listeners
 
 
 def _path_of(attributes: tuple[str, ...]) -> str:
@@ -296,7 +302,7 @@ def _path_of(attributes: tuple[str, ...]) -> str:
     return f"listeners.{name}." + _BY_ATTRIBUTES[("listener", *rest)].removeprefix("listener.")
 
 
-def _unknown(name: str, known: Mapping[str, object]) -> str:
+def _describe_unknown(name: str, known: Mapping[str, object]) -> str:
     """The message for an unknown setting. Callers omit its value, which may be a secret under a misspelled name."""
     if name in BY_NAME:
         return 'is a topic setting: put it under [defaults] or [topics."NAME"]'
@@ -310,6 +316,6 @@ _CREDENTIALS_IN_URL = (
 )
 LISTENER_NAME = re.compile("[A-Z][A-Z0-9_-]*")
 _ENDPOINT = {where.setting for where in daemon_settings(Endpoint)}
-_WHERE: Mapping[str, Where] = {where.setting.path: where for where in daemon_settings()}
-_BY_ATTRIBUTES = {where.attributes: path for path, where in _WHERE.items()}
-_OF_LISTENERS = {path: where for path, where in _WHERE.items() if where.setting in _ENDPOINT}
+_FIELDS: Mapping[str, Where] = {where.setting.path: where for where in daemon_settings()}
+_BY_ATTRIBUTES = {where.attributes: path for path, where in _FIELDS.items()}
+_LISTENER_FIELDS = {path: where for path, where in _FIELDS.items() if where.setting in _ENDPOINT}

@@ -1,7 +1,7 @@
-"""All settings of a daemon: frozen, typed, complete before start.
+"""The daemon's settings as an immutable, typed model.
 
-Each field carries its path in tierd.toml, its kind and its meaning.
-`load.load` makes a Settings from the command line and tierd.toml; docs/settings.md is generated from this module.
+Each field is annotated with its path in tierd.toml, its value type and its description. `load.load` builds a
+`Settings`, and docs/settings.md is generated from these annotations.
 """
 
 from collections.abc import Iterator, Mapping
@@ -30,36 +30,33 @@ OWN, ARCHIVE, WATCH = "own", "archive", "watch"
 
 
 class Http(Section):
-    """Where /health and /metrics are answered."""
-
     address: Annotated[
         HostPort | None,
-        Setting("http.address", Address(), "Where /health and /metrics are answered; not set: nowhere."),
+        Setting("http.address", Address(), "Address for /health and /metrics. Not set: disabled."),
     ] = None
 
 
 class Remote(Section):
-    """The bucket and how hard it is used."""
+    """The bucket, and how it is written and read."""
 
     url: Annotated[
         str | None,
         Setting(
             "remote.url",
             Bucket(),
-            "The bucket (--remote). The prefix goes before each key as it is: end it with /. It belongs to the data "
-            "from the first start on.",
+            "Bucket URL (--remote). End the prefix with /. It is bound to the data from the first start.",
         ),
     ] = None
-    copy_threads: Annotated[int, Setting("remote.copy.threads", Number(1, 64), "Segments copied at a time.")] = 2
+    copy_threads: Annotated[int, Setting("remote.copy.threads", Number(1, 64), "Concurrent segment uploads.")] = 2
     part_bytes: Annotated[
-        int, Setting("remote.part.bytes", Number(5 * MIB, GIB, BYTES), "Size of a part of a multipart upload.")
+        int, Setting("remote.part.bytes", Number(5 * MIB, GIB, BYTES), "Part size of multipart uploads.")
     ] = 16 * MIB
     compression: Annotated[
         str,
         Setting(
             "remote.compression",
             Choice(("none", "zstd")),
-            "zstd: new segments are compressed in the bucket, unless most of their batches are compressed already.",
+            "Compression of uploaded segments. Skipped if most batches are already compressed.",
         ),
     ] = "none"
     chunk_bytes: Annotated[
@@ -67,18 +64,16 @@ class Remote(Section):
         Setting(
             "remote.chunk.bytes",
             Number(64 * KIB, 64 * MIB, BYTES),
-            "Pieces in which segments are compressed or encrypted; a read fetches whole ones.",
+            "Chunk size for compression and encryption. Reads download whole chunks.",
         ),
     ] = MIB
-    read_threads: Annotated[
-        int, Setting("remote.read.threads", Number(1, 256), "Requests for reading in flight at a time.")
-    ] = 16
+    read_threads: Annotated[int, Setting("remote.read.threads", Number(1, 256), "Concurrent read requests.")] = 16
     range_bytes: Annotated[
         int,
         Setting(
             "remote.range.bytes",
             Number(256 * KIB, 256 * MIB, BYTES),
-            "Most bytes asked for at a time by a fast sequential reader; slower and newer ones ask for less.",
+            "Maximum size of a range request, reached by fast sequential consumers.",
         ),
     ] = 16 * MIB
     first_range_bytes: Annotated[
@@ -86,31 +81,30 @@ class Remote(Section):
         Setting(
             "remote.first.range.bytes",
             Number(64 * KIB, 256 * MIB, BYTES),
-            "Bytes asked for by the first read at an offset, so that the first record comes early.",
+            "Size of the first range request at an offset. Smaller values return the first record sooner.",
         ),
     ] = 256 * KIB
     read_ahead: Annotated[
-        int, Setting("remote.read.ahead", Number(0, 256), "Most such ranges ahead of a sequential reader.")
+        int, Setting("remote.read.ahead", Number(0, 256), "Maximum ranges prefetched for a sequential consumer.")
     ] = 8
     cache_bytes: Annotated[
         int,
         Setting(
             "remote.cache.bytes",
             Number(64 * MIB, unit=BYTES),
-            "Disk space in the state directory for what was read from the bucket.",
+            "Size of the read cache in the state directory.",
         ),
     ] = 4 * GIB
     memory_bytes: Annotated[
         int,
-        Setting("remote.memory.bytes", Number(16 * MIB, unit=BYTES), "Memory of all reads from the bucket together."),
+        Setting("remote.memory.bytes", Number(16 * MIB, unit=BYTES), "Memory for all reads from the bucket."),
     ] = 128 * MIB
     upload_per_second: Annotated[
         int | None,
         Setting(
             "remote.upload.bytes.per.second",
             Number(0, unit=BYTES, none=0),
-            "Most bytes a second that go to the bucket, of each process that writes there; shared evenly by what is "
-            "on its way.",
+            "Upload rate limit per process, shared equally by concurrent uploads.",
         ),
     ] = None
     download_per_second: Annotated[
@@ -118,7 +112,7 @@ class Remote(Section):
         Setting(
             "remote.download.bytes.per.second",
             Number(0, unit=BYTES, none=0),
-            "Most bytes a second that objects are read with, of each process that reads there.",
+            "Download rate limit per process.",
         ),
     ] = None
     requests_per_second: Annotated[
@@ -126,18 +120,17 @@ class Remote(Section):
         Setting(
             "remote.requests.per.second",
             Number(0, none=0),
-            "Most requests of all kinds a second, of each process. Those that a client waits for go first, a sweep's "
-            "last.",
+            "Request rate limit per process. Client reads have the highest priority, sweeps the lowest.",
         ),
     ] = None
     request_timeout_ms: Annotated[
         int,
-        Setting("remote.request.timeout.ms", Number(100, HOUR_MS, MILLIS), "Longest wait for an answer of the bucket."),
+        Setting("remote.request.timeout.ms", Number(100, HOUR_MS, MILLIS), "Timeout of requests to the bucket."),
     ] = 30_000
     retry_max_ms: Annotated[
         int,
         Setting(
-            "remote.retry.max.ms", Number(100, DAY_MS, MILLIS), "Longest pause between two tries of a copy that fails."
+            "remote.retry.max.ms", Number(100, DAY_MS, MILLIS), "Maximum backoff between attempts of a failed upload."
         ),
     ] = 60_000
     head_interval_ms: Annotated[
@@ -145,7 +138,7 @@ class Remote(Section):
         Setting(
             "remote.head.interval.ms",
             Number(100, HOUR_MS, MILLIS),
-            "Longest wait before a change is in the partition's head in the bucket.",
+            "Maximum delay before a partition's head (its metadata object in the bucket) is updated.",
         ),
     ] = 10_000
     groups_interval_ms: Annotated[
@@ -153,7 +146,7 @@ class Remote(Section):
         Setting(
             "remote.groups.interval.ms",
             Number(100, DAY_MS, MILLIS),
-            "Longest wait before what consumer groups have committed is in the bucket, for `tierd serve --recover`.",
+            "Maximum delay before committed offsets are backed up to the bucket for `tierd serve --recover`.",
         ),
     ] = 60_000
     sweep_interval_ms: Annotated[
@@ -161,8 +154,7 @@ class Remote(Section):
         Setting(
             "remote.sweep.interval.ms",
             Number(0, unit=MILLIS),
-            "Time between two sweeps of the bucket for what nobody needs, looked at every hour; 0: only `tierd sweep` "
-            "does it.",
+            "Interval between sweeps for orphaned objects, checked hourly. 0: only by `tierd sweep`.",
         ),
     ] = DAY_MS
     sweep_versions: Annotated[
@@ -170,8 +162,8 @@ class Remote(Section):
         Setting(
             "remote.sweep.versions",
             Switch(),
-            "In a versioned bucket a sweep also deletes for good what tierd has replaced or deleted (`tierd sweep "
-            "--purge-versions` does it once).",
+            "In a versioned bucket, sweeps also purge old versions of tierd's objects, like `tierd sweep "
+            "--purge-versions`.",
         ),
     ] = False
     verify: Checking = Checking()
@@ -181,23 +173,23 @@ class Remote(Section):
         Setting(
             "remote.refresh.interval.ms",
             Number(100, DAY_MS, MILLIS),
-            "Time between two looks for what is new in the bucket. In mode archive a look lists all of it, 1000 "
-            "objects a request; in mode watch the heads, and the partitions whose head has changed.",
+            "Interval between polls of the bucket for new data. Archive mode lists the whole bucket (1,000 objects "
+            "per request); watch mode lists the heads and changed partitions.",
         ),
     ] = 60_000
     s3: S3 = S3()
 
 
 class Cleaner(Section):
-    """Compaction, in the worker process."""
+    """Log compaction, which runs in the worker process."""
 
-    enabled: Annotated[
-        bool, Setting("log.cleaner.enable", Switch(), "Compact topics whose cleanup.policy asks for it.")
-    ] = True
+    enabled: Annotated[bool, Setting("log.cleaner.enable", Switch(), "Compact topics with cleanup.policy=compact.")] = (
+        True
+    )
     backoff_ms: Annotated[
         int,
         Setting(
-            "log.cleaner.backoff.ms", Number(10, HOUR_MS, MILLIS), "Time between two looks when nothing was to clean."
+            "log.cleaner.backoff.ms", Number(10, HOUR_MS, MILLIS), "Delay between checks when no log needs compaction."
         ),
     ] = 15_000
     memory_bytes: Annotated[
@@ -205,26 +197,26 @@ class Cleaner(Section):
         Setting(
             "log.cleaner.dedupe.buffer.size",
             Number(MIB, unit=BYTES),
-            "Memory of the worker for the keys of one cleaning, about 180 bytes each. When it is full, what is left is "
-            "cleaned the next time.",
+            "Memory for the keys of one compaction pass (about 180 bytes per key). Keys that do not fit wait for "
+            "the next pass.",
         ),
     ] = 128 * MIB
 
 
 class Settings(Section):
-    """Everything a daemon is told. Paths are absolute, `file:` URLs too; limits that are None do not exist."""
+    """All settings of a daemon. Paths and `file:` URLs are absolute. A limit of None means unlimited."""
 
     data_dirs: Annotated[
         tuple[Path, ...],
-        Setting("data", Places(), "Data directories (--data): Kafka-format logs, under Kafka's own names only."),
+        Setting("data", Places(), "Data directories (--data). They contain only Kafka-format logs."),
     ]
     state_dir: Annotated[
         Path,
         Setting(
             "state",
             Place(),
-            "State directory (--state): registry, catalog, cache, control socket, set-aside files. "
-            "Not set: <data>.tierd.",
+            "State directory (--state) for databases, read cache, control socket and quarantined files. Not set: "
+            "<data>.tierd.",
         ),
     ]
     mode: Annotated[
@@ -232,9 +224,8 @@ class Settings(Section):
         Setting(
             "mode",
             Choice((OWN, ARCHIVE, WATCH)),
-            "own: logs on this disk, copied to the bucket. archive: the bucket is only read, and nothing but the "
-            "offsets of groups is kept here (tierd archive). watch: what the Kafka broker on this machine leads is "
-            "copied to the bucket, and all that is there or on its disk is served read-only.",
+            "own: store logs locally and upload them. archive: serve a bucket read-only (tierd archive). watch: "
+            "upload the partitions that the local Kafka broker leads, and serve them read-only.",
         ),
     ] = OWN
     node_id: Annotated[
@@ -242,24 +233,22 @@ class Settings(Section):
         Setting(
             "node.id",
             Number(0, 2**31 - 1),
-            "Id of this node, as clients see it; in mode watch that of the Kafka broker.",
+            "Node id reported to clients. In watch mode, the Kafka broker's id.",
         ),
     ] = 1
     auto_create_topics: Annotated[
-        bool, Setting("auto.create.topics.enable", Switch(), "Make a topic when a client first asks for it.")
+        bool, Setting("auto.create.topics.enable", Switch(), "Create a topic when a client first requests it.")
     ] = True
     num_partitions: Annotated[
         int,
-        Setting(
-            "num.partitions", Number(1, MAX_PARTITIONS), "Partitions of a topic that is made without saying how many."
-        ),
+        Setting("num.partitions", Number(1, MAX_PARTITIONS), "Default partition count of new topics."),
     ] = 1
     offsets_topic_partitions: Annotated[
         int,
         Setting(
             "offsets.topic.num.partitions",
             Number(1, MAX_PARTITIONS),
-            "Partitions of __consumer_offsets when it is made.",
+            "Partitions of __consumer_offsets at creation.",
         ),
     ] = 50
     disk_reserve_bytes: Annotated[
@@ -267,7 +256,7 @@ class Settings(Section):
         Setting(
             "tierd.disk.reserve.bytes",
             Number(0, unit=BYTES),
-            "Produce is refused below this much free disk, so that copying and eviction still have room.",
+            "Free disk space below which produce requests are rejected, so that uploads and eviction can continue.",
         ),
     ] = 256 * MIB
     disk_evict_bytes: Annotated[
@@ -275,8 +264,8 @@ class Settings(Section):
         Setting(
             "tierd.disk.evict.bytes",
             Number(0, unit=BYTES, none=0),
-            "Below this much free disk what the bucket has leaves that data directory early, whatever local retention "
-            "says. Only above tierd.disk.reserve.bytes it comes in time.",
+            "Free disk space below which uploaded segments are evicted regardless of local retention. Set it above "
+            "tierd.disk.reserve.bytes.",
         ),
     ] = None
     disk_drop_bytes: Annotated[
@@ -284,9 +273,9 @@ class Settings(Section):
         Setting(
             "tierd.disk.drop.bytes",
             Number(0, unit=BYTES, none=0),
-            "RECORDS ARE LOST with this: below this much free disk closed segments that were never copied leave that "
-            "data directory, oldest first, and are recorded as a gap. Above tierd.disk.reserve.bytes, at most "
-            "tierd.disk.evict.bytes. In mode watch: pinned segments that Kafka has deleted.",
+            "LOSES RECORDS. Free disk space below which the oldest closed segments are deleted without being "
+            "uploaded, and recorded as a gap (in watch mode: pinned segments that Kafka has deleted). Must be above "
+            "tierd.disk.reserve.bytes and at most tierd.disk.evict.bytes.",
         ),
     ] = None
     disk_slow_bytes: Annotated[
@@ -294,8 +283,8 @@ class Settings(Section):
         Setting(
             "tierd.disk.slow.bytes",
             Number(0, unit=BYTES, none=0),
-            "Below this much free disk producers to that data directory are slowed as by a quota, by up to a second a "
-            "request at tierd.disk.reserve.bytes.",
+            "Free disk space below which producers are throttled, by up to one second per request at "
+            "tierd.disk.reserve.bytes.",
         ),
     ] = None
     retention_check_ms: Annotated[
@@ -303,7 +292,7 @@ class Settings(Section):
         Setting(
             "log.retention.check.interval.ms",
             Number(100, DAY_MS, MILLIS),
-            "Time between two looks for what retention releases.",
+            "Interval between retention checks.",
         ),
     ] = 30_000
     fetch_session_slots: Annotated[
@@ -311,7 +300,7 @@ class Settings(Section):
         Setting(
             "max.incremental.fetch.session.cache.slots",
             Number(0, 100_000),
-            "Incremental fetch sessions that are kept: their clients send and get only what changes. 0: none.",
+            "Maximum incremental fetch sessions. 0 disables them.",
         ),
     ] = 1000
     log_dirs_with_remote: Annotated[
@@ -319,16 +308,15 @@ class Settings(Section):
         Setting(
             "tierd.log.dirs.with.remote",
             Switch(),
-            "Sizes that kafka-log-dirs shows are those of both tiers added up; what lies in both counts twice. Off: of "
-            "the local disk, as in Kafka.",
+            "Add remote sizes to the local sizes shown by kafka-log-dirs. Data in both tiers counts twice.",
         ),
     ] = False
     log_level: Annotated[
-        str, Setting("log.level", Choice(("debug", "info", "warning", "error")), "Least weight of the lines on stderr.")
+        str, Setting("log.level", Choice(("debug", "info", "warning", "error")), "Minimum level of log messages.")
     ] = "info"
     listener: Listener = Listener()
     listeners: Mapping[str, Endpoint] = {}
-    """`[listeners.NAME]` of the file, beside that one."""
+    """The additional listeners in `[listeners.NAME]`."""
     http: Http = Http()
     remote: Remote = Remote()
     cleaner: Cleaner = Cleaner()
@@ -338,15 +326,15 @@ class Settings(Section):
     watch: Watch = Watch()
     prices: Prices = Prices()
     defaults: Mapping[str, str] = {}
-    """`[defaults]` of the file: topic settings in Kafka's own form."""
+    """The topic settings in `[defaults]`, as Kafka-format strings."""
     set_overrides: Mapping[str, str] = {}
-    """Topic settings given with --set, in Kafka's own form."""
+    """The topic settings given with --set, as Kafka-format strings."""
     topics: Mapping[str, Mapping[str, str]] = {}
-    """`[topics."x"]` of the file, in Kafka's own form."""
+    """The settings in each `[topics."NAME"]`, as Kafka-format strings."""
 
     @property
     def endpoints(self) -> dict[str, Endpoint]:
-        """All listeners by name; `listener` is the first."""
+        """All listeners by name, starting with the default one."""
         return {self.listener.named: self.listener, **self.listeners}
 
     @property
@@ -373,7 +361,7 @@ class Settings(Section):
 
 @dataclass(frozen=True, slots=True)
 class Where:
-    """A marked field and the way to it from Settings, by attribute names."""
+    """A setting's definition, and the chain of attribute names that leads to its field from `Settings`."""
 
     setting: Setting
     attributes: tuple[str, ...]
@@ -382,15 +370,15 @@ class Where:
 
 
 def daemon_settings(model: type[Section] = Settings, above: tuple[str, ...] = ()) -> Iterator[Where]:
-    """Every setting that has a path in tierd.toml, in the order of the model."""
+    """Yield every setting that has a path in tierd.toml, in declaration order."""
     for name, info in model.model_fields.items():
         setting = next((mark for mark in info.metadata if isinstance(mark, Setting)), None)
         if setting is not None:
             yield Where(setting, (*above, name), info.default, info.is_required())
-        elif (section := _section(info)) is not None:
+        elif (section := _section_type(info)) is not None:
             yield from daemon_settings(section, (*above, name))
 
 
-def _section(info: FieldInfo) -> type[Section] | None:
+def _section_type(info: FieldInfo) -> type[Section] | None:
     kind = info.annotation
     return kind if isinstance(kind, type) and issubclass(kind, Section) else None

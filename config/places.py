@@ -1,4 +1,4 @@
-"""Kinds of settings that name a place: addresses, directories, the bucket's URL; and secrets."""
+"""The value types of settings for network addresses, paths, the bucket URL and secrets."""
 
 import ipaddress
 import os
@@ -14,7 +14,7 @@ LOOPBACK = "127.0.0.1"
 
 @dataclass(frozen=True, slots=True)
 class HostPort:
-    """Where something listens or is reached. Port 0 = any free one."""
+    """A network address. For a listener, port 0 means any free port."""
 
     host: str
     port: int
@@ -26,17 +26,19 @@ class HostPort:
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """`host:port`, `[v6]:port` or `:port` (this machine only). Raises ValueError."""
+        """Parse `host:port`, `[ipv6]:port` or `:port` (loopback). Raise ValueError."""
+        if "://" in text and (scheme := text.partition("://")[0]).isidentifier():
+            raise ValueError(f"expected an address, not a URL: leave out {scheme}://")
         host, colon, port = text.rpartition(":")
         if not colon or not port.isascii() or not port.isdigit() or int(port) > 65535:
-            raise ValueError("not HOST:PORT with a port from 0 to 65535")
+            raise ValueError("expected HOST:PORT with a port from 0 to 65535")
         if host.startswith("[") != host.endswith("]") or (":" in host and not host.startswith("[")):
             raise ValueError("write an IPv6 address in brackets: [::1]:9092")
         return cls(host.strip("[]") or LOOPBACK, int(port))
 
     @property
     def is_loopback(self) -> bool:
-        """Whether only this machine can reach it. A name other than localhost counts as reachable from elsewhere."""
+        """Whether only this machine can reach the address. Any host name other than localhost counts as reachable."""
         try:
             return ipaddress.ip_address(self.host).is_loopback
         except ValueError:
@@ -60,7 +62,7 @@ class Address:
         if isinstance(raw, HostPort):
             return raw
         if not isinstance(raw, str):
-            raise ValueError("not HOST:PORT")
+            raise ValueError("expected HOST:PORT")
         return HostPort.parse(raw)
 
     def show(self, value: object) -> str:
@@ -69,15 +71,15 @@ class Address:
 
 @dataclass(frozen=True, slots=True)
 class Addresses:
-    """One address or several."""
+    """One or more addresses, written with commas or as a TOML list."""
 
     @property
     def allowed(self) -> str:
-        return "HOST:PORT, several with commas or as a list"
+        return "list of HOST:PORT"
 
     def read(self, raw: object) -> tuple[HostPort, ...]:
-        several = raw if isinstance(raw, list | tuple) else [one for one in str(raw).split(",") if one.strip()]
-        return tuple(Address().read(one.strip() if isinstance(one, str) else one) for one in several)
+        items = raw if isinstance(raw, list | tuple) else [item for item in str(raw).split(",") if item.strip()]
+        return tuple(Address().read(item.strip() if isinstance(item, str) else item) for item in items)
 
     def show(self, value: object) -> str:
         return ",".join(map(str, value)) if isinstance(value, tuple) else str(value)
@@ -85,7 +87,7 @@ class Addresses:
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """A file or directory; made absolute by `load`."""
+    """The path of a file or directory. `load` makes it absolute."""
 
     @property
     def allowed(self) -> str:
@@ -107,15 +109,15 @@ class Places:
     """One path or a list of them."""
 
     none: bool = False
-    """Whether there may be none."""
+    """Whether the list may be empty."""
 
     @property
     def allowed(self) -> str:
-        return "path, or list of paths" + (", or nothing" if self.none else "")
+        return "path or list of paths" + ("; may be empty" if self.none else "")
 
     def read(self, raw: object) -> tuple[Path, ...]:
-        several = raw if isinstance(raw, list | tuple) else [raw]
-        return tuple(Place().read(one) for one in several if one != "" or not self.none)
+        items = raw if isinstance(raw, list | tuple) else [raw]
+        return tuple(Place().read(item) for item in items if item != "" or not self.none)
 
     def show(self, value: object) -> str:
         return ", ".join(map(str, value)) if isinstance(value, tuple) else str(value)
@@ -137,39 +139,39 @@ class Bucket:
             return raw
         if parts.scheme == "file" and parts.netloc in ("", "localhost") and parts.path:
             return raw
-        raise ValueError("not a bucket's URL")
+        raise ValueError("not a bucket URL")
 
     def show(self, value: object) -> str:
         return str(value)
 
 
 def absolute_bucket(url: str, base: Path) -> str:
-    """The URL as it is stored: `file:` with an absolute directory, *base* being what a relative one starts from."""
+    """Resolve a relative `file:` URL against *base*. The result is the form in which the URL is stored."""
     parts = urlsplit(url)
     if parts.scheme != "file" or parts.netloc not in ("", "localhost") or not parts.path:
-        return url  # not a directory of ours: `Bucket` refuses what is wrong
+        return url  # not a local directory; `BucketUrl` validates it
     path = unquote(parts.path) if url.startswith("file://") else url.removeprefix("file:")
     return f"file:{absolute(Path(path), base)}"
 
 
 def absolute(path: Path, base: Path) -> Path:
-    """Absolute and without `.` and `..`; symbolic links stay as they are."""
+    """Resolve *path* against *base* and remove `.` and `..`, without following symbolic links."""
     return Path(os.path.normpath(base / path.expanduser()))
 
 
 @dataclass(frozen=True, slots=True)
 class Secret:
-    """Never shown."""
+    """A string that is never displayed, and that cannot be given with --set."""
 
     @property
     def allowed(self) -> str:
-        return "text, never shown"
+        return "secret; not with --set"
 
     def read(self, raw: object) -> SecretStr:
         if isinstance(raw, SecretStr):
             return raw
         if not isinstance(raw, str):
-            raise ValueError("not a text: put it in quotes")
+            raise ValueError("expected a string: put the value in quotes")
         return SecretStr(raw)
 
     def show(self, value: object) -> str:

@@ -1,4 +1,4 @@
-"""Where a daemon keeps what it has, as far as nobody says it; each mode has a way of its own."""
+"""Derives the settings whose defaults depend on the mode: directories and, in watch mode, the Kafka broker's values."""
 
 import os
 from pathlib import Path
@@ -13,75 +13,75 @@ from tierd.config.state_files import ARCHIVE_DATA
 def place(draft: Draft, *, need_data: bool) -> None:
     mode = draft.daemon.get("mode")
     if mode == ARCHIVE:
-        _place_archive(draft)
+        _apply_archive_defaults(draft)
     elif mode == WATCH:
-        _place_watch(draft)
+        _apply_watch_defaults(draft)
     else:
-        _place_own(draft, need_data=need_data)
+        _apply_own_defaults(draft, need_data=need_data)
 
 
-def _place_own(draft: Draft, *, need_data: bool) -> None:
+def _apply_own_defaults(draft: Draft, *, need_data: bool) -> None:
     data = draft.daemon.get("data")
     if data is None:
         if need_data or "state" not in draft.daemon:
-            draft.wrong("data", None, 'say where the logs lie: --data DIR, or data = "DIR" in tierd.toml')
+            draft.wrong("data", None, "no data directory given: pass --data DIR, or set data in tierd.toml")
             draft.daemon.setdefault("state", Path("/"))
         draft.daemon["data"] = []
     elif "state" not in draft.daemon:
-        _place_beside(draft, data)
+        _derive_state_dir(draft, data)
 
 
-def _place_beside(draft: Draft, data: object) -> None:
-    """The state: `<realpath of data>.tierd` where that is one place beside the data; else it must be said."""
+def _derive_state_dir(draft: Draft, data: object) -> None:
+    """Default the state directory to `<realpath of data>.tierd`, or report that it must be given."""
     draft.daemon["state"] = Path("/nowhere/state")
     if not isinstance(data, list) or len(data) != 1:
-        draft.wrong("state", None, "several data directories: say --state DIR")
+        draft.wrong("state", None, "required with several data directories: pass --state DIR")
     elif not isinstance(data[0], Path):
-        return  # the check of `data` says so
+        return  # reported when `data` is validated
     elif os.path.ismount(data[0]):
-        draft.wrong("state", None, f"{data[0]} is a mount point, so nothing can lie beside it: say --state DIR")
+        draft.wrong("state", None, f"required because {data[0]} is a mount point: pass --state DIR")
     else:
         draft.daemon["state"] = Path(f"{os.path.realpath(data[0])}.tierd")
 
 
-def _place_archive(draft: Draft) -> None:
+def _apply_archive_defaults(draft: Draft) -> None:
     if draft.daemon.get("data"):
-        draft.wrong("data", draft.daemon["data"], "an archive has no data directory: say --state DIR")
+        draft.wrong("data", draft.daemon["data"], "archive mode has no data directory: pass --state DIR instead")
     if "state" not in draft.daemon:
-        why = "an archive keeps the offsets of groups, and what it has read, in a directory: say --state DIR"
+        why = "archive mode needs a directory for consumer offsets and the read cache: pass --state DIR"
         draft.wrong("state", None, why)
-    draft.daemon.setdefault("state", Path("/nowhere/state"))  # apart from all that is right so far
-    _only_read(draft)
+    draft.daemon.setdefault("state", Path("/nowhere/state"))  # a placeholder that causes no further errors
+    _apply_read_only_defaults(draft)
 
 
-def _only_read(draft: Draft) -> None:
-    """The state directory holds all that is kept, the logs of its own topics included."""
+def _apply_read_only_defaults(draft: Draft) -> None:
+    """In archive and watch mode, all local data is in the state directory, including the internal topics."""
     if "remote.url" not in draft.daemon:
-        draft.wrong("remote.url", None, "say which bucket: --remote URL")
+        draft.wrong("remote.url", None, "no bucket given: pass --remote URL")
     state = draft.daemon["state"]
     draft.daemon["data"] = [state / ARCHIVE_DATA] if isinstance(state, Path) else []
     draft.daemon["auto.create.topics.enable"] = False
 
 
-def _place_watch(draft: Draft) -> None:
-    said = draft.daemon
-    if said.get("data"):
-        said["watch.log.dirs"] = said["data"]
-    path = said.get("watch.kafka.config")
-    found = _read_kafka_config(draft, path) if isinstance(path, Path) else None
-    if isinstance(path, Path) and found is not None:
-        _take_kafka_config(draft, path, found)
-    log_dirs = said.get("watch.log.dirs") or []
+def _apply_watch_defaults(draft: Draft) -> None:
+    values = draft.daemon
+    if values.get("data"):
+        values["watch.log.dirs"] = values["data"]
+    path = values.get("watch.kafka.config")
+    broker = _read_kafka_config(draft, path) if isinstance(path, Path) else None
+    if isinstance(path, Path) and broker is not None:
+        _take_kafka_config(draft, path, broker)
+    log_dirs = values.get("watch.log.dirs") or []
     _take_broker_id(draft, log_dirs)
-    if found is not None or not path:  # otherwise the unreadable file is the only problem to report
-        _ask_for_the_rest(draft)
-    avoid_broker_addresses(draft, () if found is None else found.listeners)
-    if not said.get("watch.pin.dir") and isinstance(log_dirs, list):
-        said["watch.pin.dir"] = [Path(f"{os.path.realpath(one)}.tierd-pins") for one in log_dirs if one]
-    if "state" not in said and log_dirs:
-        _place_beside(draft, log_dirs[:1] if isinstance(log_dirs, list) else log_dirs)
-    said.setdefault("state", Path("/nowhere/state"))
-    _only_read(draft)
+    if broker is not None or not path:  # otherwise the unreadable file is the only problem to report
+        _report_missing_watch_settings(draft)
+    avoid_broker_addresses(draft, () if broker is None else broker.listeners)
+    if not values.get("watch.pin.dir") and isinstance(log_dirs, list):
+        values["watch.pin.dir"] = [Path(f"{os.path.realpath(log_dir)}.tierd-pins") for log_dir in log_dirs if log_dir]
+    if "state" not in values and log_dirs:
+        _derive_state_dir(draft, log_dirs[:1] if isinstance(log_dirs, list) else log_dirs)
+    values.setdefault("state", Path("/nowhere/state"))
+    _apply_read_only_defaults(draft)
 
 
 def _take_broker_id(draft: Draft, log_dirs: object) -> None:
@@ -91,7 +91,7 @@ def _take_broker_id(draft: Draft, log_dirs: object) -> None:
             draft.daemon["node.id"] = node_id
 
 
-def _ask_for_the_rest(draft: Draft) -> None:
+def _report_missing_watch_settings(draft: Draft) -> None:
     options = {"watch.log.dirs": "--data DIR", "node.id": "--node-id N", "watch.bootstrap": "--bootstrap HOST:PORT"}
     for path, option in options.items():
         if draft.daemon.get(path) not in (None, "", []):
@@ -100,36 +100,40 @@ def _ask_for_the_rest(draft: Draft) -> None:
             why = "neither server.properties nor a readable meta.properties has the broker id"
             draft.wrong(path, None, f"{why}: start Kafka first, or pass {option}")
         else:
-            draft.wrong(path, None, f"say {option}, or --kafka-config FILE with Kafka's server.properties")
+            draft.wrong(
+                path,
+                None,
+                f"required in watch mode: pass {option}, or --kafka-config FILE with the broker's server.properties",
+            )
 
 
 def _read_kafka_config(draft: Draft, path: Path) -> KafkaConfig | None:
     try:
-        return parse_kafka_config(path.read_text("latin-1"))  # as Java reads it
+        return parse_kafka_config(path.read_text("latin-1"))  # the encoding that Java uses
     except OSError as error:
-        draft.wrong("watch.kafka.config", path, f"cannot be read: {error.strerror}")
+        draft.wrong("watch.kafka.config", path, f"cannot read the file: {error.strerror}")
     except ValueError as error:
         draft.wrong("watch.kafka.config", path, str(error))
     return None
 
 
-def _take_kafka_config(draft: Draft, path: Path, found: KafkaConfig) -> None:
-    """What the broker's own settings say, where nobody says otherwise."""
-    said = draft.daemon
-    if not said.get("watch.log.dirs"):
-        _take_log_dirs(draft, path, found)
-    if found.node_id is not None and str(said.setdefault("node.id", found.node_id)) != str(found.node_id):
-        draft.wrong("node.id", said["node.id"], f"the broker of {path} is node {found.node_id}")
-    if "watch.bootstrap" not in said and found.bootstrap is not None:
-        said["watch.bootstrap"] = [found.bootstrap]
-        client = said.setdefault("watch.client", {})
-        if isinstance(client, dict) and found.security_protocol != "PLAINTEXT":
-            client.setdefault("security.protocol", found.security_protocol.lower())
+def _take_kafka_config(draft: Draft, path: Path, broker: KafkaConfig) -> None:
+    """Use the values from the broker's configuration for the settings that were not given."""
+    values = draft.daemon
+    if not values.get("watch.log.dirs"):
+        _take_log_dirs(draft, path, broker)
+    if broker.node_id is not None and str(values.setdefault("node.id", broker.node_id)) != str(broker.node_id):
+        draft.wrong("node.id", values["node.id"], f"differs from node id {broker.node_id} in {path}")
+    if "watch.bootstrap" not in values and broker.bootstrap is not None:
+        values["watch.bootstrap"] = [broker.bootstrap]
+        client = values.setdefault("watch.client", {})
+        if isinstance(client, dict) and broker.security_protocol != "PLAINTEXT":
+            client.setdefault("security.protocol", broker.security_protocol.lower())
 
 
-def _take_log_dirs(draft: Draft, path: Path, found: KafkaConfig) -> None:
-    draft.daemon["watch.log.dirs"] = list(found.log_dirs)
-    for one in found.log_dirs:
-        if not one.is_absolute():
-            why = f"{path} has it relative to where Kafka was started: say --data DIR for each"
-            draft.wrong("watch.log.dirs", one, why)
+def _take_log_dirs(draft: Draft, path: Path, broker: KafkaConfig) -> None:
+    draft.daemon["watch.log.dirs"] = list(broker.log_dirs)
+    for log_dir in broker.log_dirs:
+        if not log_dir.is_absolute():
+            why = f"{path} has a relative log directory: pass --data DIR for each log directory"
+            draft.wrong("watch.log.dirs", log_dir, why)

@@ -1,4 +1,4 @@
-"""How a certificate's name becomes that of a user: Kafka's `ssl.principal.mapping.rules`."""
+"""Kafka's `ssl.principal.mapping.rules`, which map a client certificate's subject to a user name."""
 
 import re
 from collections.abc import Sequence
@@ -7,66 +7,65 @@ from dataclasses import dataclass
 _RULE = re.compile(
     r"\s*(?:(?P<default>DEFAULT)|RULE:(?P<pattern>(?:\\.|[^\\/])*)/(?P<into>(?:\\.|[^\\/])*)/(?P<case>[LU]?))\s*(?:,|$)"
 )
-_JAVA_GROUP = re.compile(r"\(\?<(?![=!])")
-_PLACE = re.compile(r"\\(.)|\$\{(\w+)\}|\$(\d+)")
+_GROUP_REFERENCE = re.compile(r"\\(.)|\$\{(\w+)\}|\$(\d+)")
 
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """A name that *pattern* matches as a whole becomes *into*; without a pattern it stays as it is."""
+    """Replaces a name that fully matches *pattern* with *into*. Without a pattern (DEFAULT), the name is kept."""
 
     pattern: re.Pattern[str] | None = None
     into: str = ""
     case: str = ""
-    """L or U: in lower or upper case; empty: as it is."""
+    """L or U converts the result to lowercase or uppercase."""
 
     def apply(self, name: str) -> str | None:
-        """None when the rule is not for *name*."""
+        """Return None if the rule does not match *name*."""
         if self.pattern is None:
             return name
         if self.pattern.fullmatch(name) is None:
             return None
-        result = self.pattern.sub(lambda found: _filled(self.into, found), name)
+        result = self.pattern.sub(lambda match: _expand_replacement(self.into, match), name)
         return {"L": str.lower, "U": str.upper}.get(self.case, str)(result)
 
 
 def parse_rules(text: str) -> tuple[Rule, ...]:
-    """Raises ValueError: what is not a rule, or no regular expression."""
+    """Raise ValueError for an invalid rule or regular expression."""
     rules = []
     position = 0
     while position < len(text):
-        found = _RULE.match(text, position)
-        if found is None:
-            raise ValueError(f"not a rule: {text[position:].strip()}")
-        position = found.end()
-        if found["default"]:
+        match = _RULE.match(text, position)
+        if match is None:
+            raise ValueError(f"invalid rule: {text[position:].strip()}")
+        position = match.end()
+        if match["default"]:
             rules.append(Rule())
             continue
         try:
             pattern = re.compile(
-                found["pattern"].replace("(?<", "(?P<").replace("(?P<=", "(?<=").replace("(?P<!", "(?<!")
+                match["pattern"].replace("(?<", "(?P<").replace("(?P<=", "(?<=").replace("(?P<!", "(?<!")
             )
         except re.error as error:
-            raise ValueError(f"{found['pattern']} is not a regular expression: {error}") from error
-        rules.append(Rule(pattern, found["into"], found["case"]))
+            raise ValueError(f"{match['pattern']} is not a regular expression: {error}") from error
+        rules.append(Rule(pattern, match["into"], match["case"]))
     return tuple(rules)
 
 
 def mapped(rules: Sequence[Rule], name: str) -> str | None:
-    """By the first rule that is for *name*; None when there is none."""
+    """Apply the first rule that matches *name*. Return None if none does."""
     return next((result for rule in rules if (result := rule.apply(name)) is not None), None)
 
 
-def _filled(into: str, found: re.Match[str]) -> str:
-    """`$1`, `${name}` and `\\x` as in Java; a number that no group has stays as it is."""
+def _expand_replacement(into: str, match: re.Match[str]) -> str:
+    r"""Expand `$1`, `${name}` and `\\x` as Java does. A reference to a nonexistent group is left unchanged."""
 
-    def one(place: re.Match[str]) -> str:
-        literal, name, digits = place.groups()
+    def expand(reference: re.Match[str]) -> str:
+        literal, name, digits = reference.groups()
         if literal is not None:
             return str(literal)
         if name is not None:
-            return found[name] or "" if name in found.re.groupindex else str(place[0])
-        count = next((n for n in range(len(digits), 0, -1) if int(digits[:n]) <= found.re.groups), 0)
-        return (found[int(digits[:count])] or "") + digits[count:] if count else str(place[0])
+            return match[name] or "" if name in match.re.groupindex else str(reference[0])
+        count = next((n for n in range(len(digits), 0, -1) if int(digits[:n]) <= match.re.groups), 0)
+        return (match[int(digits[:count])] or "") + digits[count:] if count else str(reference[0])
 
-    return _PLACE.sub(one, into)
+    return _GROUP_REFERENCE.sub(expand, into)

@@ -1,4 +1,4 @@
-"""One thing that is wrong with the settings, as it is told."""
+"""A problem with one setting, and the formatting of values in its message."""
 
 import re
 from dataclasses import dataclass
@@ -9,7 +9,7 @@ _CREDENTIALS = re.compile(r"^(?!file:)(\s*[A-Za-z][\w+.-]*://)?+(?:[^/:@]*:.*|[^
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """One thing that is wrong: where (dotted path), what was given (None: nothing), and why or what is allowed."""
+    """A setting's dotted path, the value given (None omits it from the message), and why it is invalid."""
 
     path: str
     given: str | None

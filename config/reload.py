@@ -1,6 +1,6 @@
-"""What a running daemon takes over when its settings are read again, and what waits for a restart.
+"""Configuration reload: which settings a running daemon applies ("live" settings), and which need a restart.
 
-What is live changes nothing that was promised to a client and nothing that lies on a disk or in the bucket already.
+A live setting affects neither guarantees given to clients nor data already on disk or in the bucket.
 """
 
 from collections.abc import Iterator, Sequence
@@ -25,72 +25,75 @@ LIVE: Final = (
     "remote.verify.",
     "prices.",
 )
-"""Paths; one that ends with a dot stands for all that begin with it."""
+"""The paths of the live settings. An entry that ends in a dot is a prefix."""
 
 
-UNCHANGED: Final = "the settings are wrong, all of them stay as they were"
+UNCHANGED: Final = "the settings are invalid, so nothing was changed"
 
 
 def is_live(path: str) -> bool:
-    return any(path == one or (one.endswith(".") and path.startswith(one)) for one in LIVE)
+    return any(path == entry or (entry.endswith(".") and path.startswith(entry)) for entry in LIVE)
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """One setting that is another one now."""
+    """A setting whose value has changed."""
 
     path: str
     before: str
-    """For people, as the next one."""
+    """Formatted for display, like `after`."""
     after: str
     live: bool
-    """Taken over; otherwise a restart does it."""
+    """Whether it takes effect without a restart."""
 
     def __str__(self) -> str:
         return f"{self.path}: {self.before} -> {self.after}"
 
 
 def changes(now: Settings, wanted: Settings) -> tuple[Change, ...]:
-    """From what a daemon has to what its file and command line say."""
-    before, after = dict(_all(now)), dict(_all(wanted))
-    nothing = (None, NOT_SET)
+    """Return the differences between the running settings *now* and the reloaded ones."""
+    before, after = dict(_all_values(now)), dict(_all_values(wanted))
+    unset = (None, NOT_SET)
     return tuple(
-        Change(path, before.get(path, nothing)[1], after.get(path, nothing)[1], is_live(path))
+        Change(path, before.get(path, unset)[1], after.get(path, unset)[1], is_live(path))
         for path in dict.fromkeys((*before, *after))
-        if before.get(path, nothing)[0] != after.get(path, nothing)[0]
+        if before.get(path, unset)[0] != after.get(path, unset)[0]
     )
 
 
 def taken(now: Settings, wanted: Settings) -> Settings:
-    """*now* with all that is live as *wanted* has it. Raises SettingsError when the two do not go together."""
+    """Return *now* with the live settings of *wanted*. Raise SettingsError if that combination is invalid."""
     settings = now
-    for where in daemon_settings():
-        if is_live(where.setting.path):
-            settings = _with(settings, where.attributes, value_of(where, wanted))
-    wrong = list(contradictions(settings))
-    if wrong:
-        raise SettingsError(wrong)
+    for field in daemon_settings():
+        if is_live(field.setting.path):
+            settings = _replace_setting(settings, field.attributes, value_of(field, wanted))
+    problems = list(contradictions(settings))
+    if problems:
+        raise SettingsError(problems)
     return settings
 
 
-def _with(section: Any, attributes: Sequence[str], value: object) -> Any:
-    """A copy of *section* in which one setting is *value*."""
+def _replace_setting(section: Any, attributes: Sequence[str], value: object) -> Any:
+    """Return a copy of *section* with the setting at *attributes* replaced by *value*."""
     name, *below = attributes
-    return section.model_copy(update={name: _with(getattr(section, name), below, value) if below else value})
+    return section.model_copy(update={name: _replace_setting(getattr(section, name), below, value) if below else value})
 
 
-def _all(settings: Settings) -> Iterator[tuple[str, tuple[object, str]]]:
-    """By path: the value, and how it is shown."""
-    yield from _of(settings, "")
+def _all_values(settings: Settings) -> Iterator[tuple[str, tuple[object, str]]]:
+    """Yield (path, (value, displayed value)) for every setting."""
+    yield from _section_values(settings, "")
     for name, endpoint in settings.listeners.items():
-        yield from _of(endpoint, f"listeners.{name}.")
-    tables = {"defaults": settings.defaults, **{f'topics."{topic}"': one for topic, one in settings.topics.items()}}
-    for above, table in tables.items():
+        yield from _section_values(endpoint, f"listeners.{name}.")
+    tables = {
+        "defaults": settings.defaults,
+        **{f'topics."{topic}"': values for topic, values in settings.topics.items()},
+    }
+    for table_path, table in tables.items():
         for name, text in table.items():
-            yield f"{above}.{name}", (text, text)
+            yield f"{table_path}.{name}", (text, text)
 
 
-def _of(section: Settings | Endpoint, above: str) -> Iterator[tuple[str, tuple[object, str]]]:
-    for where in daemon_settings(type(section)):
-        path, value = where.setting.path, value_of(where, section)
-        yield above + (path.removeprefix("listener.") if above else path), (value, shown(where, value))
+def _section_values(section: Settings | Endpoint, prefix: str) -> Iterator[tuple[str, tuple[object, str]]]:
+    for field in daemon_settings(type(section)):
+        path, value = field.setting.path, value_of(field, section)
+        yield prefix + (path.removeprefix("listener.") if prefix else path), (value, shown(field, value))

@@ -1,7 +1,7 @@
-"""Which value of a topic setting wins, and which combinations conflict.
+"""Resolves a topic's effective settings from their layers, and finds conflicts between them.
 
-Layers, strongest first: what a client set (CreateTopics, AlterConfigs) > `[topics."x"]` > adopted > `--set` >
-`[defaults]` > built in. Each layer maps Kafka's names to checked texts in Kafka's form; only what was set is in it.
+The precedence, from highest to lowest, is: client overrides (CreateTopics, AlterConfigs), `[topics."NAME"]`, adopted,
+`--set`, `[defaults]`, built in. Each layer holds only explicit settings, as validated Kafka-format strings.
 """
 
 from collections.abc import Iterator, Mapping
@@ -36,13 +36,13 @@ ADOPTED: Mapping[str, str] = MappingProxyType(
         "tierd.archive.max.age.ms": "-1",
     }
 )
-"""A partition found in a directory that Kafka wrote, without settings: nothing goes, nothing rolls by age."""
+"""The settings of a topic found in a Kafka log directory: nothing is deleted, and no segment rolls by age."""
 
 _NO_OVERRIDES: Mapping[str, str] = MappingProxyType({})
 
 
 class Source(StrEnum):
-    """Where a value in force comes from; in order of strength."""
+    """The origin of an effective value. The layers are in order of precedence, but FORCED overrides them all."""
 
     TOPIC = "topic"
     FILE_TOPIC = "file [topics]"
@@ -53,12 +53,12 @@ class Source(StrEnum):
     FORCED = "forced"
 
 
-_STRENGTH = {source: rank for rank, source in enumerate(Source)}
+_RANK = {source: rank for rank, source in enumerate(Source)}
 
 
 @dataclass(frozen=True, slots=True)
 class InForce:
-    """One setting of one topic: its text in Kafka's form and where it comes from."""
+    """The effective value of one topic setting as a Kafka-format string, and its source."""
 
     name: str
     text: str
@@ -66,16 +66,16 @@ class InForce:
 
 
 def is_internal(topic: str) -> bool:
-    """Whether Kafka calls the topic internal; such topics stay compacted and local."""
+    """Return whether Kafka treats *topic* as internal. Such topics are compacted and never uploaded."""
     return topic in COMPACTED_INTERNAL_TOPICS
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TopicDefaults:
-    """All layers that lie below a client's own settings. `Settings.topic_defaults` makes it."""
+    """All layers below the client overrides. See `Settings.topic_defaults`."""
 
     tiering: bool
-    """Whether there is a bucket; without one no topic is tiered."""
+    """Whether a bucket is configured. Without one, no topic is tiered."""
     defaults: Mapping[str, str] = field(default_factory=dict)
     set_overrides: Mapping[str, str] = field(default_factory=dict)
     topics: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
@@ -83,24 +83,24 @@ class TopicDefaults:
     def resolve(
         self, topic: str, created_overrides: Mapping[str, str] = _NO_OVERRIDES, *, adopted: bool = False
     ) -> TopicSettings:
-        """The settings in force. Never fails on checked texts: what conflicts is capped at the total limit.
+        """Return the effective settings. A local retention limit above the total limit is capped, not rejected.
 
-        *created_overrides* are what the registry stores (`check_overrides` gave them).
+        *created_overrides* are the client overrides from the registry, already validated by `check_overrides`.
         """
-        chosen = self._chosen(topic, created_overrides, adopted)
+        chosen = self._merge_layers(topic, created_overrides, adopted)
         values: dict[str, Any] = to_fields({name: text for name, (text, _) in chosen.items()})
         for unit in ("ms", "bytes"):
             local = f"local_retention_{unit}"
             total = values.get(f"retention_{unit}")
-            values[local] = _capped(values.get(local, getattr(_BUILT_IN, local)), total)
+            values[local] = _cap_local_limit(values.get(local, getattr(_BUILT_IN, local)), total)
         return TopicSettings(**values)
 
     def check(
         self, topic: str, created_overrides: Mapping[str, str] = _NO_OVERRIDES, *, adopted: bool = False
     ) -> dict[str, str]:
-        """Check a client's settings as CreateTopics and AlterConfigs must; give them back in Kafka's form.
+        """Validate client overrides for CreateTopics and AlterConfigs, and return them in Kafka's format.
 
-        Raises TopicConfigError for unknown names, values out of range, and explicit values that conflict.
+        Raise TopicConfigError for unknown names, values out of range, and explicit values that conflict.
         """
         overrides = check_overrides(created_overrides)
         for reason in self.conflicts(topic, overrides, adopted=adopted):
@@ -110,21 +110,21 @@ class TopicDefaults:
     def conflicts(
         self, topic: str, created_overrides: Mapping[str, str] = _NO_OVERRIDES, *, adopted: bool = False
     ) -> Iterator[str]:
-        """Why the layers contradict each other, in words. A limit from a layer weaker than the total's is capped."""
-        wanted = {**self._asked_for(topic), **created_overrides}.get("remote.storage.enable") == "true"
+        """Yield a message for each conflict. A local limit of lower precedence than the total limit is no conflict."""
+        wanted = {**self._file_overrides(topic), **created_overrides}.get("remote.storage.enable") == "true"
         if wanted and topic in LOCAL_ONLY_TOPICS:
             yield f"Invalid value true for configuration remote.storage.enable: {topic} is never tiered"
         elif created_overrides.get("remote.storage.enable") == "true" and not self.tiering:
             yield "Invalid value true for configuration remote.storage.enable: tierd runs without a bucket (--remote)"
-        chosen = self._chosen(topic, created_overrides, adopted)
+        chosen = self._merge_layers(topic, created_overrides, adopted)
         for unit in ("ms", "bytes"):
             yield from _limit_conflict(chosen, f"local.retention.{unit}", f"retention.{unit}")
 
     def in_force(
         self, topic: str, created_overrides: Mapping[str, str] = _NO_OVERRIDES, *, adopted: bool = False
     ) -> list[InForce]:
-        """Every setting of the topic with its source, in the order of the table."""
-        chosen = self._chosen(topic, created_overrides, adopted)
+        """Return every setting of the topic with its source, in the order of `RULES`."""
+        chosen = self._merge_layers(topic, created_overrides, adopted)
         texts = to_texts(self.resolve(topic, created_overrides, adopted=adopted))
         inert = {rule.name for rule in RULES if rule.field is None}
         return [
@@ -136,23 +136,25 @@ class TopicDefaults:
             for name, text in texts.items()
         ]
 
-    def _asked_for(self, topic: str) -> Mapping[str, str]:
+    def _file_overrides(self, topic: str) -> Mapping[str, str]:
         return self.topics.get(topic, _NO_OVERRIDES)
 
-    def _chosen(self, topic: str, created_overrides: Mapping[str, str], adopted: bool) -> dict[str, tuple[str, Source]]:
+    def _merge_layers(
+        self, topic: str, created_overrides: Mapping[str, str], adopted: bool
+    ) -> dict[str, tuple[str, Source]]:
         layers: list[tuple[Source, Mapping[str, str]]] = [
             (Source.BUILT_IN, _INTERNAL if is_internal(topic) else _NO_OVERRIDES),
-            # a default for all topics is not meant for Kafka's own books
+            # user defaults do not apply to internal topics
             (Source.FILE_DEFAULT, _NO_OVERRIDES if is_internal(topic) else self.defaults),
             (Source.SET, _NO_OVERRIDES if is_internal(topic) else self.set_overrides),
             (Source.ADOPTED, ADOPTED if adopted and not is_internal(topic) else _NO_OVERRIDES),
-            (Source.FILE_TOPIC, self._asked_for(topic)),
+            (Source.FILE_TOPIC, self._file_overrides(topic)),
             (Source.TOPIC, created_overrides),
-            (Source.FORCED, self._forced(topic)),
+            (Source.FORCED, self._forced_values(topic)),
         ]
         return {name: (text, source) for source, layer in layers for name, text in layer.items() if name in BY_NAME}
 
-    def _forced(self, topic: str) -> Mapping[str, str]:
+    def _forced_values(self, topic: str) -> Mapping[str, str]:
         return _NO_OVERRIDES if self.tiering and topic not in LOCAL_ONLY_TOPICS else {"remote.storage.enable": "false"}
 
 
@@ -168,8 +170,8 @@ _INTERNAL: Mapping[str, str] = MappingProxyType(
 )
 
 
-def _capped(local: int | None, total: int | None) -> int | None:
-    """A local limit never above the total one; None is no limit, SAME_AS_TOTAL the total itself."""
+def _cap_local_limit(local: int | None, total: int | None) -> int | None:
+    """Cap a local limit at the total limit. None means unlimited, and SAME_AS_TOTAL means the total limit."""
     if local == SAME_AS_TOTAL:
         return total
     if local is None or total is None:
@@ -181,8 +183,8 @@ def _limit_conflict(chosen: Mapping[str, tuple[str, Source]], local: str, total:
     if local not in chosen or total not in chosen:
         return
     (local_text, local_source), (total_text, total_source) = chosen[local], chosen[total]
-    if _STRENGTH[local_source] > _STRENGTH[total_source]:
-        return  # a weaker layer's limit is a default for this topic, and capped
+    if _RANK[local_source] > _RANK[total_source]:
+        return  # the local limit is only a default for this topic, and is capped
     local_limit, total_limit = int(local_text), int(total_text)
     if total_limit != -1 and (local_limit == -1 or local_limit > total_limit):
         reason = f"Value must not be more than {total} ({total_text})"

@@ -1,4 +1,4 @@
-"""Settings of how an S3 bucket is reached, and of how objects lie in it."""
+"""Settings of the S3 backend: endpoint, credentials, server-side encryption and storage classes."""
 
 from pathlib import Path
 from typing import Annotated
@@ -12,31 +12,31 @@ from tierd.config.section import Section, Setting
 NONE, CUSTOMER = "none", "customer"
 KMS = ("aws:kms", "aws:kms:dsse")
 FROZEN = frozenset({"GLACIER", "DEEP_ARCHIVE"})
-"""Storage classes of objects that have to be restored before they can be read."""
+"""Storage classes whose objects must be restored before they can be read."""
 
 
 class Sse(Section):
-    """Encryption at rest by the server; tierd's own is `remote.encryption`."""
+    """Server-side encryption. Client-side encryption is configured in `remote.encryption`."""
 
     mode: Annotated[
         str,
         Setting(
             "remote.s3.sse.mode",
             Choice((NONE, "AES256", *KMS, CUSTOMER)),
-            "Encryption at rest that the server is asked for with each object: none (the bucket's default), AES256 "
-            "(SSE-S3), aws:kms or aws:kms:dsse (SSE-KMS), customer (SSE-C: with our key, which every read needs).",
+            "Server-side encryption: none (the bucket's default), AES256 (SSE-S3), aws:kms or aws:kms:dsse "
+            "(SSE-KMS), or customer (SSE-C).",
         ),
     ] = NONE
     kms_key_id: Annotated[
         str | None,
-        Setting("remote.s3.sse.kms.key.id", Text(), "Id or ARN of the KMS key; not set: the account's own for S3."),
+        Setting("remote.s3.sse.kms.key.id", Text(), "Id or ARN of the KMS key. Not set: the account's default key."),
     ] = None
     bucket_key: Annotated[
         bool,
         Setting(
             "remote.s3.sse.kms.bucket.key",
             Switch(),
-            "With SSE-KMS: an S3 Bucket Key, which saves most of the requests to KMS.",
+            "With SSE-KMS, use an S3 Bucket Key to reduce KMS requests.",
         ),
     ] = True
     customer_key_file: Annotated[
@@ -44,51 +44,49 @@ class Sse(Section):
         Setting(
             "remote.s3.sse.customer.key.file",
             Place(),
-            "The key of SSE-C: a file of 32 bytes, or of their base64. Without it nothing in the bucket can be read.",
+            "File with the 32-byte SSE-C key, raw or in base64. The bucket is unreadable without it.",
         ),
     ] = None
 
 
 def _class(kind: str, what: str) -> Setting:
-    return Setting(f"remote.s3.storage.class.{kind}", Text(), f"Storage class of {what}; not set: the bucket's own.")
+    return Setting(
+        f"remote.s3.storage.class.{kind}", Text(), f"Storage class of {what}. Not set: the bucket's default."
+    )
 
 
 class StorageClass(Section):
-    """By kind of object."""
+    """The storage class for each kind of object."""
 
-    log: Annotated[str | None, _class("log", "the `.log` objects, which are nearly all bytes")] = None
-    indexes: Annotated[str | None, _class("indexes", "the `.indexes` objects")] = None
-    manifest: Annotated[str | None, _class("manifest", "the manifests")] = None
-    documents: Annotated[
-        str | None, _class("documents", "what lies under `tierd/`: small, and written again and again")
-    ] = None
+    log: Annotated[str | None, _class("log", "segment data (`.log`)")] = None
+    indexes: Annotated[str | None, _class("indexes", "`.indexes` objects")] = None
+    manifest: Annotated[str | None, _class("manifest", "manifests")] = None
+    documents: Annotated[str | None, _class("documents", "the small, often rewritten objects under `tierd/`")] = None
 
 
 class S3(Section):
-    """How to reach the bucket; whatever is not set comes from the usual AWS places (environment, profile, instance)."""
+    """How to connect to S3. Unset values come from the standard AWS sources: environment, profile and instance role."""
 
     endpoint: Annotated[
-        str | None, Setting("remote.s3.endpoint", Text(), "URL of an S3-compatible server; not set: AWS.")
+        str | None, Setting("remote.s3.endpoint", Text(), "URL of an S3-compatible server. Not set: AWS.")
     ] = None
-    region: Annotated[str | None, Setting("remote.s3.region", Text(), "Region that requests are signed for.")] = None
+    region: Annotated[str | None, Setting("remote.s3.region", Text(), "Region of the bucket.")] = None
     path_style: Annotated[
         bool | None,
         Setting(
             "remote.s3.path.style",
             Switch(),
-            "Put the bucket in the path instead of the host name; not set: on with an endpoint, off without.",
+            "Use path-style URLs. Not set: true if an endpoint is set.",
         ),
     ] = None
-    profile: Annotated[str | None, Setting("remote.s3.profile", Text(), "Profile in the AWS configuration files.")] = (
-        None
-    )
-    access_key_id: Annotated[str | None, Setting("remote.s3.access.key.id", Text(), "Access key.")] = None
+    profile: Annotated[str | None, Setting("remote.s3.profile", Text(), "AWS profile name.")] = None
+    access_key_id: Annotated[str | None, Setting("remote.s3.access.key.id", Text(), "Access key id.")] = None
     secret_access_key: Annotated[
         SecretStr | None,
         Setting(
             "remote.s3.secret.access.key",
             Secret(),
-            "Its secret. Only in tierd.toml or the environment, never with --set.",
+            "Secret access key.",
         ),
     ] = None
     session_token: Annotated[
@@ -96,17 +94,17 @@ class S3(Section):
         Setting(
             "remote.s3.session.token",
             Secret(),
-            "Session token. Only in tierd.toml or the environment, never with --set.",
+            "Session token of temporary credentials.",
         ),
     ] = None
-    ca_bundle: Annotated[Path | None, Setting("remote.s3.ca.bundle", Place(), "Certificates to trust, in PEM.")] = None
+    ca_bundle: Annotated[Path | None, Setting("remote.s3.ca.bundle", Place(), "PEM file of trusted CAs.")] = None
 
     requester_pays: Annotated[
         bool,
         Setting(
             "remote.s3.requester.pays",
             Switch(),
-            "Say with every request that we pay for it, as a bucket of somebody else may demand.",
+            "Accept the charges of a Requester Pays bucket.",
         ),
     ] = False
     proxy: Annotated[
@@ -114,8 +112,7 @@ class S3(Section):
         Setting(
             "remote.s3.proxy",
             Text(),
-            "URL of a proxy for requests to the bucket; not set: HTTPS_PROXY, HTTP_PROXY and NO_PROXY count. none: no "
-            "proxy, whatever they say.",
+            "Proxy URL, or none for no proxy. Not set: HTTPS_PROXY, HTTP_PROXY and NO_PROXY apply.",
         ),
     ] = None
     allow_unconditional_writes: Annotated[

@@ -1,4 +1,4 @@
-"""What a section of settings is made of: fields that carry their path in tierd.toml, their kind and their meaning."""
+"""The building blocks of the settings model: the `Section` base class and the `Setting` field annotation."""
 
 from dataclasses import dataclass
 from typing import Any, Protocol
@@ -8,7 +8,7 @@ from pydantic_core import CoreSchema, core_schema
 
 
 class Readable(Protocol):
-    """What a daemon setting needs of its kind; topic settings need more (`kinds.Kind`)."""
+    """The interface of a daemon setting's value type. Topic settings need the larger `value_types.ValueType`."""
 
     @property
     def allowed(self) -> str: ...
@@ -20,7 +20,7 @@ class Readable(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """Marks a field: its dotted path in tierd.toml, its kind and its meaning. None = not set."""
+    """A field annotation with the setting's path in tierd.toml, value type and description. None means not set."""
 
     path: str
     kind: Readable

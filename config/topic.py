@@ -1,4 +1,4 @@
-"""Every topic setting under Kafka's own topic-level name and meaning, with tierd's defaults (an archive keeps)."""
+"""The effective settings of a topic. Names and meanings are Kafka's, but the default retention is unlimited."""
 
 from dataclasses import dataclass
 
@@ -8,12 +8,12 @@ GIB = 1024 * MIB
 HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS
 MAX_PARTITIONS = 10_000
-"""Of one topic, whoever makes it."""
+"""The limit per topic, however it is created."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TopicSettings:
-    """The settings in force for one topic. A limit of None means none (Kafka's -1)."""
+    """The effective settings of one topic. A limit of None means unlimited (Kafka's -1)."""
 
     cleanup_policy: frozenset[str] = frozenset({"delete"})
     compression_type: str = "producer"
@@ -23,7 +23,7 @@ class TopicSettings:
     flush_ms: int | None = None
     index_interval_bytes: int = 4 * KIB
     internal_segment_bytes: int | None = None
-    """Overrides segment_bytes without its floor of 1 MiB, as in Kafka; for tests."""
+    """Overrides segment_bytes without its 1 MiB minimum, as in Kafka. Intended for tests."""
     local_retention_bytes: int | None = None
     local_retention_ms: int | None = DAY_MS
     max_compaction_lag_ms: int | None = None
@@ -52,17 +52,17 @@ class TopicSettings:
 
     @property
     def roll_bytes(self) -> int:
-        """A segment is rolled before it would grow above this."""
+        """The size limit at which a segment rolls."""
         return self.internal_segment_bytes if self.internal_segment_bytes is not None else self.segment_bytes
 
     @property
     def visible_when_durable(self) -> bool:
-        """Readers get to see a batch once it is on the disk; else as soon as it is in the page cache."""
+        """Whether consumers see a batch only after fsync, instead of as soon as it is in the page cache."""
         return self.tierd_acks_durability == "disk" or self.flush_messages == 1
 
     @property
     def roll_ms(self) -> int | None:
-        """A segment that is older is rolled: `segment.ms`, or less where records must become cleanable sooner."""
+        """The age at which a segment rolls: `segment.ms`, or a lower `max.compaction.lag.ms` for a compacted topic."""
         if not self.compacted or self.max_compaction_lag_ms is None:
             return self.segment_ms
         return (
@@ -75,7 +75,7 @@ class TopicSettings:
 
     @property
     def lets_go(self) -> bool:
-        """Whether total retention has a limit."""
+        """Whether retention deletes anything, which requires a time or size limit."""
         return self.deletes and (self.retention_ms is not None or self.retention_bytes is not None)
 
     @property

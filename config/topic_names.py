@@ -1,15 +1,15 @@
-"""Which names a topic may have: Kafka's rules and words."""
+"""Topic name validation, with Kafka's rules and messages."""
 
 import re
 
 MAX_CHARS = 249
 KRAFT_LOG = "__cluster_metadata"
-"""Where Kafka's controller keeps the cluster's metadata, in the same directories; nobody's topic."""
+"""The KRaft controller's metadata log. It is stored in the log directories but is not a topic."""
 _LEGAL = re.compile(r"[a-zA-Z0-9._-]+")
 
 
 def problem(name: str) -> str | None:
-    """Why *name* is no topic name, or None."""
+    """Return why *name* is not a valid topic name, or None if it is valid."""
     if not name:
         return "Topic name is invalid: the empty string is not allowed"
     if name in (".", ".."):
@@ -22,10 +22,10 @@ def problem(name: str) -> str | None:
             "'.', '_' and '-'"
         )
     if name == KRAFT_LOG:
-        return f"Topic name is invalid: '{name}' is kept for Kafka's own metadata log"
+        return f"Topic name is invalid: '{name}' is reserved for Kafka's metadata log"
     return None
 
 
 def collision_key(name: str) -> str:
-    """Names with the same key collide, for metric names do not tell '.' from '_'."""
+    """Return a key that is equal for colliding names. Kafka's metric names do not distinguish '.' from '_'."""
     return name.replace(".", "_")

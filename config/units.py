@@ -1,4 +1,4 @@
-"""Sizes and durations as people write them: `64MiB`, `7d`, or a plain number of bytes or milliseconds."""
+"""Parses and formats sizes and durations such as `64MiB` and `7d`. A plain number is bytes or milliseconds."""
 
 import re
 
@@ -9,33 +9,33 @@ _DECIMAL_UNITS = frozenset({"K", "KB", "M", "MB", "G", "GB", "T", "TB"})
 
 
 def parse_bytes(text: str) -> int:
-    """Bytes. ValueError says which units there are; decimal ones are refused, for Kafka's sizes are binary."""
+    """Raise ValueError for an unknown unit. Decimal units such as MB are rejected, because sizes are binary."""
     number, unit = _split(text, "a size such as 64MiB")
     if unit.upper() in _DECIMAL_UNITS:
-        raise ValueError(f"write {unit[0].upper()}iB: sizes are binary")
+        raise ValueError(f"sizes use binary units: write {unit[0].upper()}iB")
     return number * _factor(BYTE_UNITS, unit or "B")
 
 
 def parse_ms(text: str) -> int:
-    """Milliseconds. ValueError says which units there are."""
+    """Raise ValueError for an unknown unit."""
     number, unit = _split(text, "a duration such as 7d or 500ms")
     return number * _factor(MS_UNITS, unit or "ms")
 
 
 def show_bytes(size_bytes: int) -> str:
-    """The largest unit that divides it: 1048576 -> 1MiB, 1000 -> 1000B."""
+    """Format with the largest unit that divides the size: 1048576 -> 1MiB, 1000 -> 1000B."""
     return _show(BYTE_UNITS, size_bytes)
 
 
 def show_ms(duration_ms: int) -> str:
-    """The largest unit that divides it: 86400000 -> 1d, 1500 -> 1500ms. Weeks are read, never shown."""
+    """Format with the largest unit up to days that divides the duration: 86400000 -> 1d, 1500 -> 1500ms."""
     return _show({unit: factor for unit, factor in MS_UNITS.items() if unit != "w"}, duration_ms)
 
 
 def _split(text: str, example: str) -> tuple[int, str]:
     match = _QUANTITY.fullmatch(text.strip())
     if match is None:
-        raise ValueError(f"not a number, nor {example}")
+        raise ValueError(f"expected a number or {example}")
     return int(match[1]), match[2]
 
 

@@ -1,4 +1,4 @@
-"""What a setting's value is, and how it is shown: a secret never is."""
+"""Reads and formats the value of a setting."""
 
 from tierd.config.model import Where
 from tierd.config.places import Secret
@@ -8,7 +8,7 @@ NOT_SET = "not set"
 
 
 def value_of(where: Where, section: Section) -> object:
-    """*section* is what the way of *where* begins at."""
+    """Return the setting's value. *section* is the object at which the attribute chain of *where* starts."""
     value: object = section
     for attribute in where.attributes:
         value = getattr(value, attribute)
@@ -16,7 +16,7 @@ def value_of(where: Where, section: Section) -> object:
 
 
 def shown(where: Where, value: object) -> str:
-    """For people."""
+    """Format *value* for display, hiding secrets."""
     if value is None:
         return NOT_SET
     return "(secret)" if isinstance(where.setting.kind, Secret) else where.setting.kind.show(value)

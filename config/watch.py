@@ -1,4 +1,4 @@
-"""Settings of watch mode: the Kafka broker beside which tierd runs, and what of its data is archived."""
+"""Settings of watch mode: the Kafka broker to watch, and which of its topics are archived."""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
@@ -20,7 +20,7 @@ _SECRETS: Final = ("password", "secret", "key.pem")
 
 @dataclass(frozen=True, slots=True)
 class ClientProperties:
-    """Properties of librdkafka by name, as texts. Those that are secret are neither shown nor in any `repr`."""
+    """librdkafka properties as strings. Secret values are never displayed or included in a `repr`."""
 
     values: Mapping[str, str] = field(default_factory=dict, repr=False)
 
@@ -31,66 +31,62 @@ def is_secret(name: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Properties:
-    """A table of names and texts that somebody else gives a meaning to."""
+    """The type of a table of free-form properties, which tierd passes to librdkafka."""
 
     @property
     def allowed(self) -> str:
-        return "table of texts"
+        return "table"
 
     def read(self, raw: object) -> ClientProperties:
         if isinstance(raw, ClientProperties):
             return raw
-        if not isinstance(raw, Mapping) or not all(isinstance(one, str | int | float) for one in raw.values()):
-            raise ValueError("not a table of texts, numbers, true and false")
+        if not isinstance(raw, Mapping) or not all(isinstance(item, str | int | float) for item in raw.values()):
+            raise ValueError("expected a table of strings, numbers and booleans")
         return ClientProperties(
             {name: str(value).lower() if isinstance(value, bool) else str(value) for name, value in raw.items()}
         )
 
     def show(self, value: object) -> str:
         values = value.values if isinstance(value, ClientProperties) else {}
-        return ", ".join(f"{name}={'(secret)' if is_secret(name) else one}" for name, one in values.items())
+        return ", ".join(f"{name}={'(secret)' if is_secret(name) else text}" for name, text in values.items())
 
 
 @dataclass(frozen=True, slots=True)
 class Patterns:
-    """Names of topics with `*` and `?`, written with commas or as a list."""
+    """The type of a list of topic name patterns with `*` and `?`, written with commas or as a TOML list."""
 
     @property
     def allowed(self) -> str:
-        return "names such as orders-*, with commas or as a list"
+        return "list of patterns such as orders-*"
 
     def read(self, raw: object) -> tuple[str, ...]:
-        several = raw if isinstance(raw, list | tuple) else str(raw).split(",")
-        return tuple(text for text in (str(one).strip() for one in several) if text)
+        items = raw if isinstance(raw, list | tuple) else str(raw).split(",")
+        return tuple(text for text in (str(item).strip() for item in items) if text)
 
     def show(self, value: object) -> str:
         return ",".join(value) if isinstance(value, tuple) else str(value)
 
 
 class Watch(Section):
-    """The broker that is watched."""
-
     kafka_config: Annotated[
         Path | None,
         Setting(
             "watch.kafka.config",
             Place(),
-            "In mode watch: server.properties of the Kafka broker on this machine. Its log directories, its node id "
-            "and where it answers are taken from there, unless they are said here.",
+            "The local Kafka broker's server.properties. It provides the defaults for watch.log.dirs, node.id and "
+            "watch.bootstrap.",
         ),
     ] = None
     log_dirs: Annotated[
         tuple[Path, ...],
-        Setting(
-            "watch.log.dirs", Places(none=True), "Kafka's log directories (--data in mode watch). Nothing writes there."
-        ),
+        Setting("watch.log.dirs", Places(none=True), "Kafka's log directories (--data). tierd never writes to them."),
     ] = ()
     bootstrap: Annotated[
         tuple[HostPort, ...],
         Setting(
             "watch.bootstrap",
             Addresses(),
-            "Where the Kafka cluster answers: the broker on this machine, and others for when that is down.",
+            "Bootstrap servers: the local broker, and others for when it is down.",
         ),
     ] = ()
     client: Annotated[
@@ -98,24 +94,21 @@ class Watch(Section):
         Setting(
             CLIENT,
             Properties(),
-            "How it is spoken to: properties of librdkafka, such as security.protocol, sasl.username, sasl.password "
-            "and ssl.ca.location. Passwords never with --set.",
+            "librdkafka properties for connecting to Kafka, such as security.protocol and sasl.username. Passwords "
+            "cannot be given with --set.",
         ),
     ] = ClientProperties()
-    include: Annotated[
-        tuple[str, ...], Setting("watch.topics.include", Patterns(), "Topics that are archived: all or only such.")
-    ] = ("*",)
+    include: Annotated[tuple[str, ...], Setting("watch.topics.include", Patterns(), "Topics to archive.")] = ("*",)
     exclude: Annotated[
         tuple[str, ...],
-        Setting("watch.topics.exclude", Patterns(), "Topics that are not, of those. Kafka's own never are."),
+        Setting("watch.topics.exclude", Patterns(), "Topics to skip. Internal topics are always skipped."),
     ] = ()
     compacted: Annotated[
         bool,
         Setting(
             "watch.compacted",
             Switch(),
-            "Also archive topics with cleanup.policy=compact: what the bucket then has is each segment as it was when "
-            "it was first seen closed.",
+            "Also archive compacted topics. Each segment is uploaded as it was when first seen closed.",
         ),
     ] = False
     pin: Annotated[
@@ -123,9 +116,9 @@ class Watch(Section):
         Setting(
             "watch.pin",
             Choice((LINKS, DESCRIPTORS)),
-            "What keeps closed segments until the bucket has them, whatever Kafka deletes: hard links, or open files "
-            "where the system allows no links. Those end with tierd: what Kafka deletes before the next start and the "
-            "bucket does not have is lost.",
+            "How closed segments are preserved until they are uploaded: hard links, or open descriptors where links "
+            "are not permitted. With descriptors, segments that Kafka deletes before the upload are lost if tierd "
+            "stops.",
         ),
     ] = LINKS
     pin_dirs: Annotated[
@@ -133,18 +126,16 @@ class Watch(Section):
         Setting(
             "watch.pin.dir",
             Places(none=True),
-            "Where these links are: outside of the log directory, on the same file system. With several log "
-            "directories a list, in their order. Not set: <log directory>.tierd-pins for each.",
+            "Directories for the hard links: one per log directory, in the same order, outside it and on the same "
+            "file system. Not set: <log directory>.tierd-pins.",
         ),
     ] = ()
-    """As many as log directories."""
     pin_max_bytes: Annotated[
         int | None,
         Setting(
             "watch.pin.max.bytes",
             Number(0, unit=BYTES, none=0),
-            "Most disk space that may be taken by what Kafka has deleted and the bucket does not have yet. 0: as much "
-            "as there is.",
+            "Maximum disk space for pinned segments that Kafka has deleted and that are not uploaded yet.",
         ),
     ] = None
     vouched: Annotated[
@@ -152,7 +143,8 @@ class Watch(Section):
         Setting(
             "watch.pin.vouched",
             Patterns(),
-            "Topics whose pins are archived although the cluster can no longer say that it acknowledged them.",
+            "Topics whose pinned segments are uploaded even if the cluster can no longer confirm that it "
+            "acknowledged them.",
         ),
     ] = ()
     rescan_ms: Annotated[
@@ -160,8 +152,8 @@ class Watch(Section):
         Setting(
             "watch.rescan.interval.ms",
             Number(100, HOUR_MS, MILLIS),
-            "Longest time between two looks at the log directories. The system tells of changes before that; this is "
-            "for those that it does not tell of. Keep it below Kafka's file.delete.delay.ms.",
+            "Interval between scans of the log directories, for changes that inotify misses. Keep it below Kafka's "
+            "file.delete.delay.ms.",
         ),
     ] = 10_000
 
@@ -169,14 +161,14 @@ class Watch(Section):
         return wants(topic, self.include, self.exclude)
 
     def client_properties(self) -> dict[str, str]:
-        """For librdkafka's clients: where the cluster is, and how it is spoken to."""
+        """Return the configuration for librdkafka clients."""
         return {"bootstrap.servers": ",".join(map(str, self.bootstrap)), **self.client.values}
 
 
 def wants(topic: str, include: Iterable[str], exclude: Iterable[str]) -> bool:
-    """Whether a topic is to be archived, by its name alone; whether it is compacted only the cluster says."""
+    """Return whether *topic* is selected by name. Whether it is compacted must be checked with the cluster."""
     return (
         topic not in LOCAL_ONLY_TOPICS
-        and any(fnmatchcase(topic, one) for one in include)
-        and not any(fnmatchcase(topic, one) for one in exclude)
+        and any(fnmatchcase(topic, pattern) for pattern in include)
+        and not any(fnmatchcase(topic, pattern) for pattern in exclude)
     )

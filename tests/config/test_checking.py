@@ -1,4 +1,4 @@
-"""The daily window in which the daemon looks at its bucket."""
+"""The daily window of scheduled verification."""
 
 import pytest
 
@@ -9,13 +9,13 @@ DAY_MS = 24 * HOUR_MS
 
 
 @pytest.mark.parametrize("text", ["02:00-05:30", "23:00-01:00", "00:00-23:59", "none"])
-def test_it_is_shown_as_it_is_read(text: str) -> None:
+def test_window_round_trips_through_text(text: str) -> None:
     assert Window().show(Window().read(text)) == text
 
 
 @pytest.mark.parametrize("text", ["", "2:00-5:00", "02:00", "24:00-25:00", "02:60-03:00", "02:00-02:00", "x", 5, None])
-def test_what_is_none(text: object) -> None:
-    with pytest.raises(ValueError, match=r"not HH:MM-HH:MM|begins when it ends"):
+def test_invalid_window_is_rejected(text: object) -> None:
+    with pytest.raises(ValueError, match=r"expected HH:MM-HH:MM|times must differ"):
         Window().read(text)
 
 
@@ -32,6 +32,6 @@ def test_what_is_none(text: object) -> None:
         (DayWindow(1380, 60), 1, 0),
     ],
 )
-def test_how_long_it_is_open(window: DayWindow, hour: float, left: float) -> None:
+def test_remaining_time_in_window(window: DayWindow, hour: float, left: float) -> None:
     for day in (0, 20_000):
         assert window.left_ms(day * DAY_MS + round(hour * HOUR_MS)) == pytest.approx(left * HOUR_MS)

@@ -1,4 +1,4 @@
-"""Several listeners: what each says for itself, what it takes from the first, and what is refused."""
+"""Named listeners: their own settings, inherited settings and conflicts."""
 
 from pathlib import Path
 
@@ -42,7 +42,7 @@ def problems(tmp_path: Path, text: str, *sets: str) -> str:
     return str(refused.value)
 
 
-def test_each_says_its_own_and_takes_tls_and_sasl_from_the_first(tmp_path: Path) -> None:
+def test_named_listeners_inherit_tls_and_sasl_settings(tmp_path: Path) -> None:
     settings = settings_of(tmp_path, FILE, "listeners.CERTS.ssl.client.auth=requested", "listeners.CERTS.address=:0")
     assert list(settings.endpoints) == ["PLAINTEXT", "CERTS", "EXTERNAL"]
     first, certs, external = settings.endpoints.values()
@@ -61,14 +61,14 @@ def test_each_says_its_own_and_takes_tls_and_sasl_from_the_first(tmp_path: Path)
     assert external.advertise(9093) == HostPort("broker.example.org", 9093)
 
 
-def test_the_first_is_called_as_one_likes(tmp_path: Path) -> None:
+def test_default_listener_can_be_renamed(tmp_path: Path) -> None:
     assert list(settings_of(tmp_path, 'data = "d"', "listener.name=inside").endpoints) == ["INSIDE"]
 
 
-def test_secrets_of_listeners_are_not_for_command_lines_and_never_shown(tmp_path: Path) -> None:
-    said = problems(tmp_path, FILE, "listeners.CERTS.ssl.key.password=hush")
-    assert "a secret on a command line" in said
-    assert "hush" not in said
+def test_listener_secrets_are_rejected_in_set_and_never_printed(tmp_path: Path) -> None:
+    message = problems(tmp_path, FILE, "listeners.CERTS.ssl.key.password=hush")
+    assert "secrets on a command line" in message
+    assert "hush" not in message
     assert "hush" not in repr(settings_of(tmp_path, FILE))
 
 
@@ -76,31 +76,31 @@ def test_secrets_of_listeners_are_not_for_command_lines_and_never_shown(tmp_path
     ("text", "reason"),
     [
         ('[listeners.X]\naddress="0.0.0.0:1"', "listeners.X.address = "),
-        ('[listeners.X]\naddress="0.0.0.0:1"', "listeners.X.allow.anonymous=true if that is meant"),
-        ('[listeners.X]\naddress="h:1"\nsecurity.protocol="SSL"', "listeners.X.allow.anonymous=true if that is meant"),
+        ('[listeners.X]\naddress="0.0.0.0:1"', "listeners.X.allow.anonymous=true to allow this"),
+        ('[listeners.X]\naddress="h:1"\nsecurity.protocol="SSL"', "listeners.X.allow.anonymous=true to allow this"),
         (
             '[listeners.X]\nsecurity.protocol="SASL_SSL"',
-            "listeners.X.ssl.certificate.location: TLS needs",
+            "listeners.X.ssl.certificate.location: required for TLS",
         ),
-        ('[listener]\nsecurity.protocol="SSL"\nssl.client.auth="required"', "listener.ssl.ca.location: clients'"),
-        ('[listener]\nsecurity.protocol="SSL"\nssl.principal.mapping.rules="RULE:x"', "not a rule: RULE:x"),
+        ('[listener]\nsecurity.protocol="SSL"\nssl.client.auth="required"', "listener.ssl.ca.location: required"),
+        ('[listener]\nsecurity.protocol="SSL"\nssl.principal.mapping.rules="RULE:x"', "invalid rule: RULE:x"),
         ('[listener]\nsecurity.protocol="SSL"\nssl.principal.mapping.rules="RULE:(/x/"', "not a regular expression"),
         (
             '[listeners.X]\nsecurity.protocol="SASL_PLAINTEXT"\nsasl.enabled.mechanisms="OAUTHBEARER"',
-            "listeners.X.sasl.oauthbearer.jwks.location: OAUTHBEARER needs",
+            "listeners.X.sasl.oauthbearer.jwks.location: required for OAUTHBEARER",
         ),
         ("[listeners.X]\nmax.connections=3", "listeners.X.max.connections: unknown setting"),
         ('[listeners.x]\naddress=":1"', "listeners.x.address"),
-        ('[listeners.PLAINTEXT]\naddress=":1"', "the first listener is called so"),
+        ('[listeners.PLAINTEXT]\naddress=":1"', "default listener already has this name"),
         ('[listeners.X]\naddress=":9092"', "another listener has this address"),
         ('[listeners.X]\nsecurity.protocol="TLS"', 'listeners.X.security.protocol = "TLS": String must be one of'),
         ('[listeners.X]\naddress="0.0.0.0:1"\nallow.anonymous=true', "set listeners.X.advertised"),
     ],
 )
-def test_contradictions(tmp_path: Path, text: str, reason: str) -> None:
+def test_invalid_listener_settings_are_rejected(tmp_path: Path, text: str, reason: str) -> None:
     assert reason in problems(tmp_path, f'data = "d"\n{text}')
 
 
-def test_what_a_listener_takes_over_is_wrong_once(tmp_path: Path) -> None:
-    said = problems(tmp_path, 'data = "d"\n[listener]\nssl.client.auth="no"\n[listeners.X]\naddress=":1"')
-    assert said.count("ssl.client.auth") == 1
+def test_invalid_inherited_value_is_reported_once(tmp_path: Path) -> None:
+    message = problems(tmp_path, 'data = "d"\n[listener]\nssl.client.auth="no"\n[listeners.X]\naddress=":1"')
+    assert message.count("ssl.client.auth") == 1

@@ -1,4 +1,4 @@
-"""From command line and tierd.toml to Settings: what wins, what is refused, and how."""
+"""Loading settings from the command line and tierd.toml: precedence and error messages."""
 
 from pathlib import Path
 
@@ -54,7 +54,7 @@ def problems(tmp_path: Path, text: str = 'data = "d"', **more: object) -> list[s
     return [str(problem) for problem in refused.value.problems]
 
 
-def test_a_whole_file(tmp_path: Path) -> None:
+def test_loads_a_complete_file(tmp_path: Path) -> None:
     settings = from_file(tmp_path, FILE)
     assert settings.data_dirs == (tmp_path / "etc" / "logs",)
     assert settings.state_dir == Path("/var/lib/tierd")
@@ -77,7 +77,7 @@ def test_a_whole_file(tmp_path: Path) -> None:
     assert settings.topic_defaults.resolve("orders.eu").local_retention_ms == 3_600_000
 
 
-def test_the_command_line_wins(tmp_path: Path) -> None:
+def test_command_line_overrides_the_file(tmp_path: Path) -> None:
     settings = from_file(
         tmp_path,
         FILE,
@@ -96,7 +96,7 @@ def test_the_command_line_wins(tmp_path: Path) -> None:
     assert settings.set_overrides == {"segment.bytes": str(MIB)}
 
 
-def test_set_reaches_topics_and_defaults(tmp_path: Path) -> None:
+def test_set_option_accepts_topic_and_default_settings(tmp_path: Path) -> None:
     settings = load(
         Options(
             data=(Path("d"),),
@@ -108,7 +108,7 @@ def test_set_reaches_topics_and_defaults(tmp_path: Path) -> None:
     assert settings.set_overrides == {"flush.ms": "1000"}
 
 
-def test_the_state_lies_beside_the_real_data(tmp_path: Path) -> None:
+def test_default_state_dir_is_next_to_the_resolved_data_dir(tmp_path: Path) -> None:
     (tmp_path / "real").mkdir()
     (tmp_path / "link").symlink_to(tmp_path / "real")
     settings = load(Options(data=(Path("link"),)), base=tmp_path)
@@ -117,7 +117,7 @@ def test_the_state_lies_beside_the_real_data(tmp_path: Path) -> None:
     assert settings.control_socket.name == "control.sock"
 
 
-def test_all_problems_are_told_at_once(tmp_path: Path) -> None:
+def test_all_problems_are_reported_together(tmp_path: Path) -> None:
     text = """
 data = 7
 num.partitions = 0
@@ -137,17 +137,17 @@ retention.ms = 1
     assert found == [
         "num.partition: unknown setting; did you mean num.partitions?",
         'segment.bytes: is a topic setting: put it under [defaults] or [topics."NAME"]',
-        "defaults.retention.ms = -7: Value must be at least -1 (duration such as 7d, -1 or more; -1 = none)",
+        "defaults.retention.ms = -7: Value must be at least -1 (duration, -1 or more; -1 = unlimited)",
         "defaults.bogus.key: unknown setting",
         'topics."a".b.retention.ms: unknown setting; did you mean retention.ms?; a topic name with dots needs quotes',
-        "--set nonsense: write KEY=VALUE",
+        "--set nonsense: expected KEY=VALUE",
         'preallocate = "maybe": Expected value to be either true or false (true or false)',
-        "remote.s3.secret.access.key: a secret on a command line can be read by everyone here: "
+        "remote.s3.secret.access.key: other users can see secrets on a command line: "
         "put it in tierd.toml or the environment",
-        "data = [7]: not a path (path, or list of paths)",
-        "num.partitions = 0: Value must be at least 1 (whole number, 1 to 10000)",
-        'listener.max.frame.bytes = "1MB": write MiB: sizes are binary (size such as 64MiB, 16KiB to 1GiB)',
-        'remote.url = "ftp://x": not a bucket\'s URL (s3://BUCKET/PREFIX or file:DIR)',
+        "data = [7]: not a path (path or list of paths)",
+        "num.partitions = 0: Value must be at least 1 (integer, 1 to 10000)",
+        'listener.max.frame.bytes = "1MB": sizes use binary units: write MiB (size, 16KiB to 1GiB)',
+        'remote.url = "ftp://x": not a bucket URL (s3://BUCKET/PREFIX or file:DIR)',
     ]
 
 
@@ -156,28 +156,30 @@ retention.ms = 1
     [
         ({"listen": "0.0.0.0:9092"}, "listener.allow.anonymous=true"),
         ({"listen": "example.org:9092"}, "listener.allow.anonymous=true"),
-        ({"listen": "0.0.0.0:9092", "sets": ("listener.allow.anonymous=true",)}, "say --advertise HOST:PORT"),
-        ({"listen": "nothing"}, "not HOST:PORT"),
+        ({"listen": "0.0.0.0:9092", "sets": ("listener.allow.anonymous=true",)}, "pass --advertise HOST:PORT"),
+        ({"listen": "nothing"}, "expected HOST:PORT"),
         ({"listen": "::1:9092"}, "in brackets"),
+        ({"sets": ("http.address=http://127.0.0.1:9644",)}, "leave out http://"),
+        ({"sets": ("offsets.retention.minutes=7d",)}, "expected a whole number without a unit (minutes, 1 or more)"),
         ({"data": (Path("a"), Path("b"))}, "several data directories"),
         ({"data": (Path("/proc"),)}, "is a mount point"),
-        ({"state": Path("d/inside"), "data": (Path("d"),)}, "must not lie in the data directory"),
-        ({"state": Path("s"), "data": (Path("d"), Path("d/sub"))}, "must not lie in the data directory"),
+        ({"state": Path("d/inside"), "data": (Path("d"),)}, "must not be inside the data directory"),
+        ({"state": Path("s"), "data": (Path("d"), Path("d/sub"))}, "must not be inside the data directory"),
         ({"state": Path(__file__)}, "is not a directory"),
         ({"state": Path(__file__) / "below"}, "is not a directory"),
         ({"state": Path("s"), "data": (Path(__file__),)}, "is not a directory"),
         ({"sets": ("http.address=0.0.0.0:0",)}, "listener.allow.anonymous=true"),
         ({"sets": ("local.retention.ms=2d", "retention.ms=1d")}, "Value must not be more than retention.ms"),
-        ({"sets": ("listener.max.in.flight.bytes=1MiB",)}, "must hold listener.max.frame.bytes"),
-        ({"sets": ("tierd.disk.drop.bytes=1GiB",)}, "tierd.disk.evict.bytes must be set"),
+        ({"sets": ("listener.max.in.flight.bytes=1MiB",)}, "must be at least listener.max.frame.bytes"),
+        ({"sets": ("tierd.disk.drop.bytes=1GiB",)}, "requires tierd.disk.evict.bytes"),
         ({"sets": ("tierd.disk.drop.bytes=256MiB",)}, "must be above tierd.disk.reserve.bytes"),
     ],
 )
-def test_contradictions(tmp_path: Path, more: dict[str, object], reason: str) -> None:
+def test_invalid_or_conflicting_settings_are_rejected(tmp_path: Path, more: dict[str, object], reason: str) -> None:
     assert reason in "\n".join(problems(tmp_path, **more))
 
 
-def test_anonymous_listening_is_possible_when_said(tmp_path: Path) -> None:
+def test_anonymous_listening_can_be_enabled(tmp_path: Path) -> None:
     settings = from_file(
         tmp_path,
         'data = "d"',
@@ -188,19 +190,19 @@ def test_anonymous_listening_is_possible_when_said(tmp_path: Path) -> None:
     assert settings.listener.allow_anonymous
 
 
-def test_data_must_be_said_but_a_state_directory_is_enough_for_other_verbs(tmp_path: Path) -> None:
-    with pytest.raises(SettingsError, match="say where the logs lie"):
+def test_data_dir_is_required_unless_a_state_dir_is_given(tmp_path: Path) -> None:
+    with pytest.raises(SettingsError, match="no data directory given"):
         load(Options(), base=tmp_path)
     assert load(Options(state=Path("s")), base=tmp_path).state_dir == tmp_path / "s"
 
 
 @pytest.mark.parametrize("text", ["data = ", "\x00", 'data = "d"\ndata = "e"'])
-def test_a_file_that_is_not_toml(tmp_path: Path, text: str) -> None:
-    assert "is not TOML" in problems(tmp_path, text)[0]
+def test_invalid_toml_is_reported(tmp_path: Path, text: str) -> None:
+    assert "invalid TOML" in problems(tmp_path, text)[0]
 
 
-def test_a_file_that_is_not_there(tmp_path: Path) -> None:
-    with pytest.raises(SettingsError, match="cannot be read: No such file"):
+def test_missing_config_file_is_reported(tmp_path: Path) -> None:
+    with pytest.raises(SettingsError, match="cannot read the file: No such file"):
         load(Options(config=Path("none.toml"), data=(Path("d"),)), base=tmp_path)
 
 
@@ -215,11 +217,11 @@ def test_a_file_that_is_not_there(tmp_path: Path) -> None:
         ("s3://bucket/p/", "s3://bucket/p/"),
     ],
 )
-def test_a_directory_as_bucket_is_stored_absolute(url: str, stored: str) -> None:
+def test_file_bucket_url_is_made_absolute(url: str, stored: str) -> None:
     assert absolute_bucket(url, Path("/base")) == stored
 
 
-def test_settings_are_frozen_checked_and_easy_to_make() -> None:
+def test_settings_are_immutable_and_validated_on_construction() -> None:
     settings = Settings(data_dirs=(Path("/d"),), state_dir=Path("/s"), listener=Listener(address=HostPort("::1", 0)))
     assert str(settings.listener.advertise(9)) == "[::1]:9"
     with pytest.raises(ValidationError):
@@ -228,7 +230,7 @@ def test_settings_are_frozen_checked_and_easy_to_make() -> None:
         Settings(data_dirs=(Path("/d"),), state_dir=Path("/s"), num_partitions=0)
 
 
-def test_every_setting_has_its_own_path_and_a_default_that_is_allowed() -> None:
+def test_every_setting_has_a_unique_path_and_a_valid_default() -> None:
     paths = [where.setting.path for where in daemon_settings()]
     assert len(set(paths)) == len(paths) > 30
     for where in daemon_settings():
@@ -240,7 +242,7 @@ def test_every_setting_has_its_own_path_and_a_default_that_is_allowed() -> None:
 @pytest.mark.parametrize(
     "url", ["file:", "file://", "file://elsewhere/bucket", "file:data", "file:data/inner", "file:."]
 )
-def test_a_directory_that_cannot_be_the_bucket_is_refused(tmp_path: Path, url: str) -> None:
+def test_invalid_or_overlapping_file_bucket_is_rejected(tmp_path: Path, url: str) -> None:
     with pytest.raises(SettingsError) as caught:
         load(Options(data=(Path("data"),), remote=url), base=tmp_path)
     assert caught.value.problems[0].path == "remote.url"

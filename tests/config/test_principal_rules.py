@@ -1,4 +1,4 @@
-"""Names of certificates as user names; expected results as Kafka's SslPrincipalMapper gives them."""
+"""Mapping of certificate subjects to user names. The expected results are those of Kafka's SslPrincipalMapper."""
 
 import pytest
 
@@ -22,13 +22,13 @@ DN = "CN=Duke,OU=ServiceUsers,O=Org,C=US"
         ("", DN, None),
     ],
 )
-def test_rules(rules: str, name: str, user: str | None) -> None:
+def test_rules_map_subjects_like_kafka(rules: str, name: str, user: str | None) -> None:
     assert mapped(parse_rules(rules), name) == user
 
 
 @pytest.mark.parametrize(
     "rules", ["default", "DEFAULT/L", "RULE:CN/L", "RULE:a/b/X", "RULE:(/x/", "RULE:a/b/L DEFAULT"]
 )
-def test_what_is_no_rule(rules: str) -> None:
-    with pytest.raises(ValueError, match=r"not a rule|not a regular expression"):
+def test_invalid_rule_is_rejected(rules: str) -> None:
+    with pytest.raises(ValueError, match=r"invalid rule|not a regular expression"):
         parse_rules(rules)

@@ -1,4 +1,4 @@
-"""What changed settings mean for a daemon that runs: what is taken over, what waits, and what cannot be."""
+"""Configuration reload: live settings, settings that need a restart, and conflicts between them."""
 
 from pathlib import Path
 
@@ -15,22 +15,22 @@ def settings(tmp_path: Path, text: str = "") -> Settings:
     return load(Options(config=file), need_data=True)
 
 
-def test_each_live_path_is_one_of_a_setting() -> None:
+def test_every_live_path_matches_a_setting() -> None:
     paths = [where.setting.path for where in daemon_settings()]
-    assert [one for one in LIVE if not any(path == one or path.startswith(one) for path in paths)] == []
+    assert [live for live in LIVE if not any(path == live or path.startswith(live) for path in paths)] == []
     assert is_live("remote.verify.deep")
     assert not is_live("remote.url")
 
 
-def test_what_is_live_is_taken_over_and_the_rest_is_named(tmp_path: Path) -> None:
+def test_live_changes_are_applied_and_others_reported(tmp_path: Path) -> None:
     now = settings(
         tmp_path, 'num.partitions = 2\n[listeners.OTHER]\naddress = "127.0.0.1:1"\n[topics.t]\nretention.ms = 9'
     )
     text = 'prices.egress = 0.5\nremote.verify.window = "01:00-02:00"\nremote.s3.secret.access.key = "hush"'
     wanted = settings(tmp_path, f"{text}\n[defaults]\nretention.ms = 7")
-    found = {one.path: (one.before, one.after, one.live) for one in changes(now, wanted)}
+    found = {change.path: (change.before, change.after, change.live) for change in changes(now, wanted)}
     assert found.pop("listeners.OTHER.address") == ("127.0.0.1:1", "not set", False)
-    assert {path: one for path, one in found.items() if not path.startswith("listeners.")} == {
+    assert {path: change for path, change in found.items() if not path.startswith("listeners.")} == {
         "prices.egress": ("0.09", "0.5", True),
         "remote.verify.window": ("not set", "01:00-02:00", True),
         "remote.s3.secret.access.key": ("not set", "(secret)", False),
@@ -38,13 +38,15 @@ def test_what_is_live_is_taken_over_and_the_rest_is_named(tmp_path: Path) -> Non
         "defaults.retention.ms": ("not set", "7", False),
         'topics."t".retention.ms': ("9", "not set", False),
     }
-    then = taken(now, wanted)
-    assert (then.prices.egress, then.remote.verify.window) == (0.5, "01:00-02:00")
-    assert {one.path for one in changes(then, wanted)} == {one.path for one in changes(now, wanted) if not one.live}
+    applied = taken(now, wanted)
+    assert (applied.prices.egress, applied.remote.verify.window) == (0.5, "01:00-02:00")
+    assert {change.path for change in changes(applied, wanted)} == {
+        change.path for change in changes(now, wanted) if not change.live
+    }
     assert changes(now, now) == ()
 
 
-def test_what_contradicts_a_setting_that_waits_is_refused(tmp_path: Path) -> None:
+def test_live_change_that_conflicts_with_a_running_setting_is_rejected(tmp_path: Path) -> None:
     now = settings(tmp_path, 'tierd.disk.reserve.bytes = "2GiB"')
     wanted = settings(tmp_path, 'tierd.disk.evict.bytes = "1GiB"\ntierd.disk.drop.bytes = "1GiB"')
     with pytest.raises(SettingsError, match="must be above"):

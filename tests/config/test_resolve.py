@@ -1,4 +1,4 @@
-"""Which value wins, what is capped, and what conflicts."""
+"""Precedence of topic settings, capping of local limits, and conflicts."""
 
 import pytest
 from hypothesis import given
@@ -12,7 +12,7 @@ PLAIN = TopicDefaults(tiering=True)
 SMALL, BIGGER, BIG, LARGE, HUGE = ("1048576", "2097152", "3145728", "4194304", "5242880")
 
 
-def test_the_strongest_layer_wins() -> None:
+def test_highest_precedence_layer_wins() -> None:
     everything = TopicDefaults(
         tiering=True,
         defaults={"segment.bytes": SMALL},
@@ -26,7 +26,7 @@ def test_the_strongest_layer_wins() -> None:
     assert everything.resolve("t", {"segment.bytes": HUGE}).segment_bytes == int(HUGE)
 
 
-def test_an_adopted_partition_keeps_everything_unless_the_file_or_a_client_says_otherwise() -> None:
+def test_adopted_topic_has_unlimited_retention_unless_overridden() -> None:
     layers = TopicDefaults(
         tiering=True,
         defaults={"retention.ms": "1000"},
@@ -61,7 +61,7 @@ def test_internal_topics_stay_compacted_and_local(topic: str, adopted: bool) -> 
         layers.check(topic, {"remote.storage.enable": "true"})
 
 
-def test_without_a_bucket_nothing_is_tiered_and_asking_for_it_is_refused() -> None:
+def test_remote_storage_cannot_be_enabled_without_a_bucket() -> None:
     local = TopicDefaults(tiering=False)
     assert not local.resolve("t").remote_storage_enable
     with pytest.raises(TopicConfigError, match="without a bucket"):
@@ -98,14 +98,17 @@ def test_a_local_limit_is_capped_at_the_total(
         ({"retention.ms": "1000"}, {"local.retention.ms": "2000"}),
     ],
 )
-def test_explicit_limits_that_contradict_are_refused(defaults: dict[str, str], created: dict[str, str]) -> None:
+def test_explicit_local_limit_above_the_total_is_rejected(defaults: dict[str, str], created: dict[str, str]) -> None:
     with pytest.raises(TopicConfigError, match="must not be more than"):
         TopicDefaults(tiering=True, defaults=defaults).check("t", created)
 
 
-def test_every_value_in_force_has_its_source() -> None:
+def test_effective_settings_report_their_source() -> None:
     layers = TopicDefaults(tiering=False, set_overrides={"segment.bytes": SMALL})
-    found = {one.name: one for one in layers.in_force("t", {"retention.ms": "1000", "compression.zstd.level": "7"})}
+    found = {
+        setting.name: setting
+        for setting in layers.in_force("t", {"retention.ms": "1000", "compression.zstd.level": "7"})
+    }
     assert found["segment.bytes"] == InForce("segment.bytes", SMALL, Source.SET)
     assert found["retention.ms"] == InForce("retention.ms", "1000", Source.TOPIC)
     assert found["compression.zstd.level"] == InForce("compression.zstd.level", "7", Source.TOPIC)
@@ -120,7 +123,7 @@ LAYER = st.fixed_dictionaries(
 
 
 @given(LAYER, LAYER, LAYER, LAYER, st.booleans())
-def test_local_never_outlives_total_whatever_is_set(
+def test_local_retention_never_exceeds_total_retention(
     defaults: dict[str, str], sets: dict[str, str], topic: dict[str, str], created: dict[str, str], adopted: bool
 ) -> None:
     layers = TopicDefaults(tiering=True, defaults=defaults, set_overrides=sets, topics={"t": topic})

@@ -1,4 +1,4 @@
-"""The table of topic settings: Kafka's names and words, both ways, and the settings of every recorded topic."""
+"""Topic setting definitions: Kafka's names, error messages and string formats."""
 
 import json
 from dataclasses import fields
@@ -48,18 +48,18 @@ from tierd.config.topic_rules import BY_NAME, RULES, TopicConfigError, TopicRule
         ),
     ],
 )
-def test_a_client_is_refused_in_kafkas_words(name: str, text: str, message: str) -> None:
+def test_invalid_overrides_get_kafkas_error_messages(name: str, text: str, message: str) -> None:
     with pytest.raises(TopicConfigError) as refused:
         check_overrides({name: text})
     assert str(refused.value) == message
 
 
-def test_every_attribute_of_topic_settings_has_its_rule() -> None:
+def test_every_topic_settings_field_has_a_definition() -> None:
     assert {rule.field for rule in RULES if rule.field} == {field.name for field in fields(TopicSettings)}
     assert [rule.name for rule in RULES if rule.field] == sorted(rule.name for rule in RULES if rule.field)
 
 
-def test_defaults_go_out_and_come_back() -> None:
+def test_defaults_round_trip_through_kafka_strings() -> None:
     texts = to_texts(TopicSettings())
     assert texts["retention.ms"] == "-1"
     assert texts["segment.bytes"] == str(1 << 30)
@@ -69,7 +69,7 @@ def test_defaults_go_out_and_come_back() -> None:
 
 
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule.name)
-def test_the_text_of_a_default_is_allowed_and_means_the_default(rule: TopicRule) -> None:
+def test_each_default_round_trips_through_its_text(rule: TopicRule) -> None:
     if rule.default is None and rule.name == "internal.segment.bytes":
         return
     assert rule.kind.read_kafka(rule.kind.text(rule.default)) == rule.default
@@ -79,7 +79,7 @@ def test_the_text_of_a_default_is_allowed_and_means_the_default(rule: TopicRule)
 
 
 @given(st.sampled_from(RULES), st.text(max_size=30) | st.integers(-(2**70), 2**70).map(str))
-def test_any_text_is_taken_or_refused_by_type(rule: TopicRule, text: str) -> None:
+def test_any_text_is_normalized_or_raises_topic_config_error(rule: TopicRule, text: str) -> None:
     try:
         (stored,) = check_overrides({rule.name: text}).values()
     except TopicConfigError:
@@ -87,7 +87,7 @@ def test_any_text_is_taken_or_refused_by_type(rule: TopicRule, text: str) -> Non
     assert check_overrides({rule.name: stored}) == {rule.name: stored}
 
 
-def test_wire_types_are_kafkas() -> None:
+def test_config_types_match_kafka() -> None:
     types = {
         name: BY_NAME[name].wire_type for name in ("preallocate", "segment.bytes", "retention.ms", "cleanup.policy")
     }
@@ -97,7 +97,7 @@ def test_wire_types_are_kafkas() -> None:
     assert INT_MAX == 2147483647
 
 
-def test_the_recorded_topics_settings_are_understood() -> None:
+def test_settings_of_recorded_kafka_topics_are_accepted() -> None:
     recorded = json.loads(
         '{"internal.segment.bytes": "8192", "index.interval.bytes": "512", "retention.ms": "-1",'
         ' "segment.index.bytes": "2048", "message.timestamp.type": "LogAppendTime", "compression.type": "lz4",'

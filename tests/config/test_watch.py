@@ -1,4 +1,4 @@
-"""Settings of watch mode: what Kafka's server.properties says, and what must be said beside it."""
+"""Watch mode settings: values from Kafka's server.properties, and explicit options."""
 
 from pathlib import Path
 
@@ -22,7 +22,7 @@ log.dirs={0}/a, {0}/b
 """
 
 
-def watching(tmp_path: Path, server: str | None = SERVER, *sets: str, **more: object) -> Settings:
+def load_watch(tmp_path: Path, server: str | None = SERVER, *sets: str, **more: object) -> Settings:
     path = tmp_path / "server.properties"
     if server is not None:
         path.write_text(server.replace("{0}", str(tmp_path)))
@@ -33,12 +33,12 @@ def watching(tmp_path: Path, server: str | None = SERVER, *sets: str, **more: ob
 
 def problems(*given: object, **more: object) -> list[str]:
     with pytest.raises(SettingsError) as refused:
-        watching(*given, **more)  # type: ignore[arg-type]
+        load_watch(*given, **more)  # type: ignore[arg-type]
     return [str(problem) for problem in refused.value.problems]
 
 
-def test_a_brokers_own_settings_are_enough(tmp_path: Path) -> None:
-    settings = watching(tmp_path, state=tmp_path / "state")
+def test_server_properties_provide_all_broker_settings(tmp_path: Path) -> None:
+    settings = load_watch(tmp_path, state=tmp_path / "state")
     assert settings.is_watch
     assert not settings.is_archive
     assert settings.node_id == 7
@@ -49,25 +49,25 @@ def test_a_brokers_own_settings_are_enough(tmp_path: Path) -> None:
     assert explain(settings)[0] == "watch: node 7 of the Kafka cluster at kafka7:9091"
 
 
-def test_the_state_lies_beside_the_only_log_directory(tmp_path: Path) -> None:
+def test_default_state_dir_is_next_to_the_resolved_log_dir(tmp_path: Path) -> None:
     (tmp_path / "real").mkdir()
     (tmp_path / "link").symlink_to(tmp_path / "real")
-    settings = watching(tmp_path, f"broker.id=0\nlog.dir={tmp_path}/link")
+    settings = load_watch(tmp_path, f"broker.id=0\nlog.dir={tmp_path}/link")
     assert settings.state_dir == tmp_path / "real.tierd"
     assert settings.watch.pin_dirs == (tmp_path / "real.tierd-pins",)
     assert settings.node_id == 0
     assert settings.watch.bootstrap == (HostPort("127.0.0.1", 9092),)
 
 
-def test_what_a_restart_loses_is_said(tmp_path: Path) -> None:
-    assert not cautions(watching(tmp_path, state=tmp_path / "state"))
-    (told,) = cautions(watching(tmp_path, SERVER, "watch.pin=descriptors", state=tmp_path / "state"))
-    assert "is lost when tierd" in told
+def test_warns_that_descriptor_pins_do_not_survive_a_restart(tmp_path: Path) -> None:
+    assert not cautions(load_watch(tmp_path, state=tmp_path / "state"))
+    (warning,) = cautions(load_watch(tmp_path, SERVER, "watch.pin=descriptors", state=tmp_path / "state"))
+    assert "are lost if tierd" in warning
 
 
-def test_what_is_said_is_stronger(tmp_path: Path) -> None:
+def test_explicit_options_override_server_properties(tmp_path: Path) -> None:
     sets = ("watch.client.client.id=tierd", "watch.topics.include=orders-*, clicks", "watch.client.ssl.ca.location=/ca")
-    settings = watching(
+    settings = load_watch(
         tmp_path, SERVER, *sets, state=tmp_path / "s", data=(tmp_path / "c",), bootstrap="one:1,127.0.0.1:2"
     )
     assert settings.watch.log_dirs == (tmp_path / "c",)
@@ -84,49 +84,49 @@ def test_what_is_said_is_stronger(tmp_path: Path) -> None:
     ]
 
 
-def test_topics_of_kafkas_own_are_never_wanted() -> None:
+def test_internal_and_excluded_topics_are_not_selected() -> None:
     watch = Watch(exclude=("tmp-*",))
     assert watch.wants("__mine")
     assert not watch.wants("tmp-1")
     assert not watch.wants("__consumer_offsets")
 
 
-def test_without_a_file_all_must_be_said(tmp_path: Path) -> None:
-    settings = watching(tmp_path, None, data=(tmp_path / "c",), node_id=0, bootstrap=":9092")
+def test_broker_options_are_required_without_server_properties(tmp_path: Path) -> None:
+    settings = load_watch(tmp_path, None, data=(tmp_path / "c",), node_id=0, bootstrap=":9092")
     assert (settings.node_id, settings.state_dir) == (0, tmp_path / "c.tierd")
     assert [line.split(":")[0] for line in problems(tmp_path, None)] == ["watch.log.dirs", "node.id", "watch.bootstrap"]
 
 
-def test_passwords_of_the_client(tmp_path: Path) -> None:
+def test_client_passwords_are_rejected_in_set_and_never_printed(tmp_path: Path) -> None:
     toml = tmp_path / "tierd.toml"
     toml.write_text('[watch.client]\n"sasl.password" = "hush"\nenable.ssl.certificate.verification = false\n')
-    settings = watching(tmp_path, config=toml, state=tmp_path / "state")
+    settings = load_watch(tmp_path, config=toml, state=tmp_path / "state")
     assert settings.watch.client.values["sasl.password"] == "hush"
     assert settings.watch.client.values["enable.ssl.certificate.verification"] == "false"
     assert "hush" not in repr(settings)
     assert any(
-        "a secret on a command line" in line for line in problems(tmp_path, SERVER, "watch.client.sasl.password=x")
+        "secrets on a command line" in line for line in problems(tmp_path, SERVER, "watch.client.sasl.password=x")
     )
     toml.write_text('[watch.client]\n"sasl.password" = ["hush"]\n')
     assert not any("hush" in line for line in problems(tmp_path, config=toml, state=tmp_path / "state"))
 
 
 @pytest.mark.parametrize(
-    ("more", "told"),
+    ("more", "expected"),
     [
-        ({"state": "a/tierd"}, "must not lie in Kafka's log directory"),
-        ({"state": "s", "remote": "file:a/bucket"}, "must not lie in Kafka's log directory"),
-        ({"state": "s", "node_id": 8}, "is node 7"),
-        ({"state": "s", "sets": ("watch.pin.dir=pins",)}, "there are 2 log directories"),
-        ({"state": "s", "kafka_config": "nowhere"}, "cannot be read"),
+        ({"state": "a/tierd"}, "must not be inside Kafka's log directory"),
+        ({"state": "s", "remote": "file:a/bucket"}, "must not be inside Kafka's log directory"),
+        ({"state": "s", "node_id": 8}, "differs from node id 7"),
+        ({"state": "s", "sets": ("watch.pin.dir=pins",)}, "each of the 2 log directories"),
+        ({"state": "s", "kafka_config": "nowhere"}, "cannot read the file"),
     ],
 )
-def test_what_is_refused(tmp_path: Path, more: dict[str, object], told: str) -> None:
+def test_invalid_watch_settings_are_rejected(tmp_path: Path, more: dict[str, object], expected: str) -> None:
     server = None if "kafka_config" in more else SERVER
-    assert any(told in line for line in problems(tmp_path, server, **more))
+    assert any(expected in line for line in problems(tmp_path, server, **more))
 
 
-def test_listeners_of_server_properties() -> None:
+def test_bootstrap_address_is_chosen_from_server_properties() -> None:
     assert parse_kafka_config("node.id=1").bootstrap == HostPort("127.0.0.1", 9092)
     both = parse_kafka_config("listeners=SSL://a:1,PLAINTEXT://b:2")
     assert (both.bootstrap, both.security_protocol) == (HostPort("b", 2), "PLAINTEXT")

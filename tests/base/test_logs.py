@@ -1,4 +1,4 @@
-"""Log lines and exit codes."""
+"""Log formatting, failure log throttling and exit codes."""
 
 import logging
 import sys
@@ -10,7 +10,7 @@ from tierd.base.errors import CorruptFile, DiskFull, RemoteUnavailable, StartRef
 from tierd.base.exits import exit_of
 
 
-def test_a_line_is_an_event_and_its_facts() -> None:
+def test_log_line_has_message_and_key_value_fields() -> None:
     record = logging.makeLogRecord(
         {
             "name": "tierd.broker",
@@ -26,28 +26,28 @@ def test_a_line_is_an_event_and_its_facts() -> None:
     )
 
 
-def test_a_fact_cannot_forge_a_line() -> None:
+def test_log_fields_cannot_forge_a_line() -> None:
     record = logging.makeLogRecord({"name": "tierd", "levelname": "INFO", "msg": "x", "client": "a\nb=c", "empty": ""})
     assert logs.FactFormatter().format(record).endswith('client="a\\nb=c" empty=""')
 
 
 @pytest.mark.parametrize("nasty", ["\x1b[2J", "a\u2028b", "half\ud800", "a\x85b"])
-def test_a_fact_cannot_speak_to_a_terminal(nasty: str) -> None:
+def test_log_fields_escape_control_characters(nasty: str) -> None:
     line = logs.FactFormatter().format(logging.makeLogRecord({"name": "tierd", "msg": "x", "user": nasty}))
     assert line.isascii()
     assert line.isprintable()
 
 
-def test_what_a_stranger_says_is_counted_and_not_kept() -> None:
-    failures, said = logs.Doubling(), "x" * (1 << 20)
-    before = sys.getrefcount(said)
-    assert [failures.failed(("host", said)) for _ in range(4)] == [1, 2, None, 4]
-    assert sys.getrefcount(said) == before
-    failures.well(("host", said))
-    assert failures.failed(("host", said)) == 1
+def test_failure_throttle_counts_without_retaining_the_key() -> None:
+    failures, client_text = logs.Doubling(), "x" * (1 << 20)
+    before = sys.getrefcount(client_text)
+    assert [failures.failed(("host", client_text)) for _ in range(4)] == [1, 2, None, 4]
+    assert sys.getrefcount(client_text) == before
+    failures.well(("host", client_text))
+    assert failures.failed(("host", client_text)) == 1
 
 
-def test_errors_have_their_trace() -> None:
+def test_log_line_includes_the_traceback() -> None:
     try:
         raise ValueError("boom")
     except ValueError:

@@ -1,8 +1,8 @@
-"""Properties files as people write them for Java."""
+"""Parsing of Java properties files."""
 
 from tierd.base.properties import parse_properties
 
-WRITTEN = r"""
+PROPERTIES = r"""
 # log.dirs=/not/this
    ! nor=this
 log.dirs=/a,\
@@ -17,8 +17,8 @@ space\ here=caf\u00e9
 """
 
 
-def test_what_people_write() -> None:
-    assert parse_properties(WRITTEN) == {
+def test_parses_comments_separators_escapes_and_continuations() -> None:
+    assert parse_properties(PROPERTIES) == {
         "log.dirs": "/a,/b",
         "node.id": "7",
         "listeners": "PLAINTEXT://:9092",
@@ -29,6 +29,6 @@ def test_what_people_write() -> None:
     }
 
 
-def test_an_end_that_would_go_on() -> None:
+def test_trailing_backslash_and_carriage_returns() -> None:
     assert parse_properties("a=b\\") == {"a": "b"}
     assert parse_properties("a=b\r\nc=d\r") == {"a": "b", "c": "d"}

@@ -1,4 +1,4 @@
-"""Recorded frames, with what tells one from another."""
+"""Loads the frames recorded from a real Kafka."""
 
 from pathlib import Path
 from typing import NamedTuple
@@ -15,7 +15,7 @@ class Recorded(NamedTuple):
 
 
 def recorded(kind: str, *api_keys: int, served: bool = True) -> list[Recorded]:
-    """Frames of one *kind* ("request" or "response"), those of *api_keys* or all, by default only versions served."""
+    """Return the "request" or "response" frames of *api_keys* (default: all), by default only in supported versions."""
     found = []
     for path in sorted(_folder().glob(f"*.{kind}")):
         key, version = path.name.split(".")[:2]

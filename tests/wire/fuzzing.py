@@ -1,6 +1,6 @@
-"""Hostile requests, made of recorded ones, and the parser under them: a value or BadFrame, nothing else.
+"""Fuzzes the request decoders with mutations of recorded requests. Each must decode or raise BadFrame.
 
-`python -m wire.fuzzing SEED COUNT` (with tests/ on the path) decodes COUNT of them and prints what became of them.
+`python -m wire.fuzzing SEED COUNT` (with tests/ on the path) decodes COUNT requests and prints the results.
 """
 
 import json
@@ -24,7 +24,7 @@ from wire.frames import recorded
 
 LARGEST: Final = 4096
 """Recorded requests are cut to this, so that mutations hit fields rather than records."""
-NASTY: Final = [
+BOUNDARY_VALUES: Final = [
     b"\0",
     b"\xff",
     b"\x7f",
@@ -38,7 +38,7 @@ NASTY: Final = [
 
 @dataclass(frozen=True, slots=True)
 class Tally:
-    """What became of the requests; the slowest took *longest_s* of the processor, memory grew by *grown_bytes*."""
+    """The results of a run. *longest_s* is the CPU time of the slowest request, and *grown_bytes* the memory growth."""
 
     decoded: int
     refused: int
@@ -46,53 +46,53 @@ class Tally:
     grown_bytes: int
 
 
-def mutate(raw: bytes, dice: random.Random) -> bytes:
+def mutate(raw: bytes, rng: random.Random) -> bytes:
     frame = bytearray(raw)
-    for _ in range(dice.randint(1, 4)):
-        at = dice.randrange(len(frame) + 1)
-        match dice.randrange(4):
+    for _ in range(rng.randint(1, 4)):
+        at = rng.randrange(len(frame) + 1)
+        match rng.randrange(4):
             case 0:
-                frame[at : at + 1] = bytes([dice.randrange(256)])
+                frame[at : at + 1] = bytes([rng.randrange(256)])
             case 1:
-                piece = dice.choice(NASTY)
+                piece = rng.choice(BOUNDARY_VALUES)
                 frame[at : at + len(piece)] = piece
             case 2:
-                del frame[at : at + dice.randint(1, 9)]
+                del frame[at : at + rng.randint(1, 9)]
             case _:
-                frame[at:at] = frame[: dice.randint(1, 30)]
+                frame[at:at] = frame[: rng.randint(1, 30)]
         if not frame:
             frame = bytearray(raw)
     return bytes(frame)
 
 
-def hostile(seeds: Sequence[bytes], dice: random.Random) -> bytes:
-    """One request: mostly a mutated one; else whole, cut, two merged, one within another, or noise behind a header."""
-    seed = dice.choice(seeds)
-    match dice.randrange(10):
+def hostile(seeds: Sequence[bytes], rng: random.Random) -> bytes:
+    """Return one request: usually mutated, otherwise unchanged, truncated, spliced, nested, or a header with noise."""
+    seed = rng.choice(seeds)
+    match rng.randrange(10):
         case 0:
             return seed
         case 1:
-            other = dice.choice(seeds)
-            return seed[: dice.randint(0, len(seed))] + other[dice.randint(0, len(other)) :]
+            other = rng.choice(seeds)
+            return seed[: rng.randint(0, len(seed))] + other[rng.randint(0, len(other)) :]
         case 2:
-            return seed[: dice.randint(0, len(seed))]
+            return seed[: rng.randint(0, len(seed))]
         case 3:
-            at = dice.randint(8, len(seed))
+            at = rng.randint(8, len(seed))
             return seed[:at] + len(seed).to_bytes(4, "big") + seed + seed[at:]
         case 4:
-            return seed[: dice.randint(4, min(20, len(seed)))] + dice.randbytes(dice.randint(0, 60))
+            return seed[: rng.randint(4, min(20, len(seed)))] + rng.randbytes(rng.randint(0, 60))
         case _:
-            return mutate(seed, dice)
+            return mutate(seed, rng)
 
 
 def seeds() -> list[bytes]:
-    """One request of each kind and version, so that none is tried more often than others."""
+    """Return one request per API and version, so that all are tried equally often."""
     by_version = {(frame.api_key, frame.version): frame.raw[:LARGEST] for frame in recorded("request")}
     return list(by_version.values())
 
 
 def decode(frame: memoryview) -> object:
-    """What the broker does with a frame."""
+    """Decode a frame as the broker does."""
     header, position = parse_request_header(frame)
     if not is_served(header.api_key, header.version):
         return None
@@ -104,13 +104,13 @@ def decode(frame: memoryview) -> object:
 
 
 def fuzz(seed: int, count: int) -> Tally:
-    dice = random.Random(seed)
+    rng = random.Random(seed)
     known = seeds()
     refused, longest_s = 0, 0.0
     before = _peak_bytes()
     now = time.process_time()
     for _ in range(count):
-        frame = hostile(known, dice)
+        frame = hostile(known, rng)
         begun = now
         try:
             decode(memoryview(frame))
@@ -126,14 +126,14 @@ def _peak_bytes() -> int:
 
 
 def side_by_side(seeds: Sequence[int], count: int) -> list[Tally]:
-    """As many processes as seeds, each with *count* requests. A process that fails says why on standard error."""
+    """Fuzz *count* requests in one process per seed. A failing process prints its error to stderr."""
     root = Path(__file__).resolve().parents[2]
     command = [sys.executable, "-m", "wire.fuzzing"]
     env = {"PYTHONPATH": f"{root / 'tests'}:{root}"}
     running = [subprocess.Popen([*command, str(s), str(count)], stdout=subprocess.PIPE, env=env) for s in seeds]
-    said = [process.communicate()[0] for process in running]
+    outputs = [process.communicate()[0] for process in running]
     assert [process.returncode for process in running] == [0] * len(running), seeds
-    return [Tally(**json.loads(line)) for line in said]
+    return [Tally(**json.loads(line)) for line in outputs]
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Control requests: own decoder against kio's, bombs and cuts; answers built from plain values."""
+"""The generic codec: the decoder compared with kio's, malformed requests, and responses built from plain values."""
 
 from typing import Any
 
@@ -25,8 +25,8 @@ def test_recorded_requests_decode_as_kio_decodes_them(frame: Recorded) -> None:
 
 
 @pytest.mark.parametrize("frame", recorded("response"), ids=lambda frame: frame.name)
-def test_recorded_answers_come_out_byte_for_byte(frame: Recorded) -> None:
-    """The walk reads answers too, and kio writes them back."""
+def test_recorded_responses_round_trip_byte_for_byte(frame: Recorded) -> None:
+    """The schema decoder also reads responses, which kio then encodes again."""
     from kio.index import load_response_schema
 
     schema = load_response_schema(frame.api_key, frame.version)
@@ -40,7 +40,7 @@ def by_version() -> list[Recorded]:
 
 
 @pytest.mark.parametrize("frame", by_version(), ids=lambda frame: frame.name)
-def test_every_truncation_is_refused_and_a_tail_passed_over(frame: Recorded) -> None:
+def test_truncation_is_rejected_and_trailing_bytes_are_ignored(frame: Recorded) -> None:
     _, position = parse_request_header(memoryview(frame.raw))
     body = memoryview(frame.raw)[position:]
     for stop in range(len(body)):
@@ -50,9 +50,9 @@ def test_every_truncation_is_refused_and_a_tail_passed_over(frame: Recorded) -> 
     assert decode_control(frame.api_key, frame.version, longer) == decode_control(frame.api_key, frame.version, body)
 
 
-def test_librdkafka_2_16_asks_for_all_topics_with_three_bytes_too_many() -> None:
-    asked = decode_control(ApiKey.METADATA, 13, memoryview(bytes.fromhex("00 000000 01 00 00")))
-    assert asked.topics is None  # type: ignore[attr-defined]
+def test_accepts_librdkafka_metadata_request_with_three_extra_bytes() -> None:
+    request = decode_control(ApiKey.METADATA, 13, memoryview(bytes.fromhex("00 000000 01 00 00")))
+    assert request.topics is None  # type: ignore[attr-defined]
 
 
 @pytest.mark.parametrize(
@@ -82,7 +82,7 @@ def test_null_where_none_is_allowed_is_refused() -> None:
         decode_control(ApiKey.FIND_COORDINATOR, 0, memoryview(b"\xff\xff"))
 
 
-def test_answers_are_built_for_every_version() -> None:
+def test_responses_are_built_for_every_version() -> None:
     for version in range(10):
         response: Any = make_response(
             ApiKey.JOIN_GROUP,
@@ -104,13 +104,13 @@ def test_answers_are_built_for_every_version() -> None:
         assert again == response
 
 
-def test_a_field_that_no_version_has_is_a_mistake() -> None:
+def test_unknown_response_field_raises_type_error() -> None:
     with pytest.raises(TypeError, match="no version of HeartbeatResponse has eror_code"):
         make_response(ApiKey.HEARTBEAT, 0, eror_code=0)
 
 
 @pytest.mark.parametrize("api_key", [key for key in API if key not in OWN], ids=lambda key: key.name)
-def test_every_version_has_an_empty_answer(api_key: int) -> None:
+def test_every_version_has_a_default_response(api_key: int) -> None:
     from kio.index import load_response_schema
 
     versions: Versions = API[api_key]

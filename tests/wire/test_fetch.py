@@ -1,4 +1,4 @@
-"""Fetch against kio and against what a real Kafka sent; the answer's chunks and records together are one frame."""
+"""The Fetch codec, compared with kio and with frames recorded from Kafka."""
 
 import io
 import uuid
@@ -61,7 +61,7 @@ def key_of(topic: Any) -> str | bytes:
 
 
 def named(name: str) -> dict[str, object]:
-    """Both ways to say it; `fill` takes what the version has."""
+    """Return both the name and the id. `fill` uses the one that the version has."""
     return {"topic": name, "topic_id": uuid.UUID(bytes=ident(name))}
 
 
@@ -70,7 +70,7 @@ def ident(name: str) -> bytes:
 
 
 def kio_request(version: int) -> bytes:
-    """Two topics, an old session's forgotten topic, a rack: everything that the version has."""
+    """Encode a request with every field of the version: two topics, a forgotten topic and a rack."""
     import datetime
     import importlib
 
@@ -123,7 +123,7 @@ def test_requests_decode(version: int) -> None:
 
 
 @pytest.mark.parametrize("version", VERSIONS)
-def test_every_truncation_and_a_tail_are_refused(version: int) -> None:
+def test_truncation_and_trailing_bytes_are_rejected(version: int) -> None:
     raw = kio_request(version)
     for stop in range(len(raw)):
         with pytest.raises(BadFrame):
@@ -139,7 +139,7 @@ def test_recorded_requests_decode(frame: Recorded) -> None:
 
 
 def join(chunks: list[bytes], records: list[bytes]) -> bytes:
-    """What the connection does: chunk, records, chunk, ..., tail."""
+    """Interleave the chunks and records as the connection does."""
     records = [piece for piece in records if piece]
     assert len(chunks) == len(records) + 1
     out = b""
@@ -162,7 +162,7 @@ TOPICS = [
 
 
 @pytest.mark.parametrize("version", VERSIONS)
-def test_answers_are_kios_bytes(version: int) -> None:
+def test_responses_match_kios_encoding(version: int) -> None:
     topics = [(ident(name) if version >= 13 else name, rows) for name, rows in TOPICS]
     raw = join(
         encode_fetch_response(42, version, topics, throttle_ms=3, error=70, session_id=8), list(RECORDS.values())
@@ -190,7 +190,7 @@ def test_answers_are_kios_bytes(version: int) -> None:
 
 
 @pytest.mark.parametrize("frame", recorded("response", 1), ids=lambda frame: frame.name)
-def test_recorded_answers_come_out_byte_for_byte(frame: Recorded) -> None:
+def test_recorded_responses_round_trip_byte_for_byte(frame: Recorded) -> None:
     schema = load_response_schema(1, frame.version)
     header, position = entity_reader(schema.__header_schema__)(frame.raw, 0)
     entity: Any

@@ -1,4 +1,4 @@
-"""FrameBuffer: the same frames come out however the stream is cut, and memory follows what really came."""
+"""FrameBuffer: frames are independent of how the stream is split, and memory follows the bytes received."""
 
 import struct
 
@@ -17,7 +17,7 @@ def framed(*bodies: bytes) -> bytes:
 
 
 def feed(buffer: FrameBuffer, stream: bytes, piece: int) -> list[bytes]:
-    """Receive *stream* in pieces of at most *piece* bytes, taking every frame as soon as it is whole."""
+    """Receive *stream* in pieces of at most *piece* bytes, and take each frame as soon as it is complete."""
     frames = []
     while stream:
         space = buffer.space()
@@ -31,17 +31,17 @@ def feed(buffer: FrameBuffer, stream: bytes, piece: int) -> list[bytes]:
 
 
 @given(st.lists(st.binary(max_size=3 * FIRST_BYTES), max_size=6), st.integers(1, 2 * FIRST_BYTES))
-def test_any_cut_gives_the_same_frames(bodies: list[bytes], piece: int) -> None:
+def test_any_split_of_the_stream_gives_the_same_frames(bodies: list[bytes], piece: int) -> None:
     assert feed(FrameBuffer(LIMIT), framed(*bodies), piece) == bodies
 
 
-def test_byte_by_byte_and_with_a_tail() -> None:
+def test_byte_by_byte_receive_keeps_the_partial_frame() -> None:
     buffer = FrameBuffer(LIMIT)
     assert feed(buffer, framed(b"one", b"", b"three") + b"\0\0", 1) == [b"one", b"", b"three"]
     assert buffer.pending_bytes == 2
 
 
-def test_a_big_frame_between_small_ones() -> None:
+def test_large_frames_between_small_ones_are_intact() -> None:
     big = bytes(range(256)) * 2000
     bodies = [b"a", big, b"b", big[:70_000], b"c"]
     assert feed(FrameBuffer(LIMIT), framed(*bodies), 1 << 20) == bodies
@@ -76,7 +76,7 @@ def test_the_limit_itself_is_allowed() -> None:
     assert feed(FrameBuffer(LIMIT), framed(bytes(LIMIT)), 1 << 18) == [bytes(LIMIT)]
 
 
-def test_memory_comes_back() -> None:
+def test_buffer_shrinks_after_small_frames_and_when_idle() -> None:
     buffer = FrameBuffer(LIMIT)
     feed(buffer, framed(bytes(LIMIT)), 1 << 20)
     assert buffer.capacity_bytes >= LIMIT

@@ -1,4 +1,4 @@
-"""Request headers: as recorded, cut at every byte, and compared with kio."""
+"""Request and response headers, compared with kio and with recorded frames."""
 
 import io
 
@@ -33,7 +33,7 @@ def test_every_truncation_of_a_header_is_refused() -> None:
             parse_request_header(memoryview(raw)[:stop])
 
 
-def test_a_version_that_is_not_served_still_has_a_header() -> None:
+def test_header_of_an_unsupported_version_is_parsed() -> None:
     raw = bytes.fromhex("0012 0063 00000007 0001 61 00")
     header, _ = parse_request_header(memoryview(raw))
     assert header == RequestHeader(18, 99, 7, "a")
@@ -43,7 +43,7 @@ def test_a_version_that_is_not_served_still_has_a_header() -> None:
 
 
 def test_an_unknown_api_is_refused() -> None:
-    with pytest.raises(BadFrame, match="api key 999"):
+    with pytest.raises(BadFrame, match="API key 999"):
         parse_request_header(memoryview(bytes.fromhex("03e7 0000 00000007 ffff")))
 
 
@@ -62,7 +62,7 @@ def test_very_many_tags_are_refused() -> None:
 
 
 @pytest.mark.parametrize("api_key", list(API), ids=lambda key: key.name)
-def test_the_flexible_table_is_kios(api_key: int) -> None:
+def test_flexible_versions_match_kio(api_key: int) -> None:
     versions = API[api_key]
     for version in range(versions.first, versions.last + 1):
         if api_key == 0 and version < 3:

@@ -1,4 +1,4 @@
-"""Produce against kio, which knows versions 3 and up, and against what a real Kafka sent."""
+"""The Produce codec, compared with kio (version 3 and later) and with frames recorded from Kafka."""
 
 import io
 import uuid
@@ -70,20 +70,20 @@ def test_requests_decode(version: int, transactional_id: str | None) -> None:
     assert not request.unknown
 
 
-def test_ids_without_a_name_are_answered_as_unknown() -> None:
+def test_unknown_topic_ids_get_an_error_response() -> None:
     raw = kio_request(13, None, TOPICS)
     request = decode_produce(memoryview(bytearray(raw)), 0, 13, {IDS["zwei-ä"]: "zwei-ä"})
     assert [name for name, _ in request.topics] == ["zwei-ä"]
     assert request.unknown == [(IDS["one"], [0, 7, 8])]
-    answers = keyed(request, [("zwei-ä", [PartitionProduced(1)])])
-    assert answers == [
+    responses = keyed(request, [("zwei-ä", [PartitionProduced(1)])])
+    assert responses == [
         (IDS["zwei-ä"], [PartitionProduced(1)]),
         (IDS["one"], [PartitionProduced(index, 100) for index in (0, 7, 8)]),
     ]
 
 
 @pytest.mark.parametrize("version", VERSIONS)
-def test_every_truncation_and_a_tail_are_refused(version: int) -> None:
+def test_truncation_and_trailing_bytes_are_rejected(version: int) -> None:
     raw = kio_request(version, "tx", {"one": {0: b"abc", 1: None}})
     for stop in range(len(raw)):
         with pytest.raises(BadFrame):
@@ -100,7 +100,7 @@ def test_records_are_a_writable_view_of_the_frame() -> None:
     assert b"xbc" in bytes(frame)
 
 
-def test_versions_without_a_transactional_id_decode_so_that_they_can_be_refused() -> None:
+def test_versions_0_to_2_are_decoded() -> None:
     raw = kio_request(3, None, TOPICS)[2:]
     for version in (0, 1, 2):
         assert [name for name, _ in decode_produce(memoryview(raw), 0, version).topics] == list(TOPICS)
@@ -125,7 +125,7 @@ def key_of(topic: Any) -> str:
     return str(topic.topic_id) if hasattr(topic, "topic_id") else str(topic.name)
 
 
-ANSWERS = [
+RESPONSES = [
     ("one", [PartitionProduced(0, 0, 5, None, 0), PartitionProduced(3, 0, 7, 1_700_000_000_000, 2)]),
     (
         "zwei",
@@ -140,9 +140,9 @@ ANSWERS = [
 
 
 @pytest.mark.parametrize("version", VERSIONS)
-def test_answers_are_kios_bytes(version: int) -> None:
-    answers = [(IDS[name] if version >= 13 else name, rows) for name, rows in ANSWERS]
-    raw = encode_produce_response(42, version, answers, throttle_ms=3)
+def test_responses_match_kios_encoding(version: int) -> None:
+    responses = [(IDS[name] if version >= 13 else name, rows) for name, rows in RESPONSES]
+    raw = encode_produce_response(42, version, responses, throttle_ms=3)
     assert int.from_bytes(raw[:4], "big") == len(raw) - 4
     header = response_header(0, version, 42)
     assert raw[4:].startswith(header)
@@ -153,12 +153,12 @@ def test_answers_are_kios_bytes(version: int) -> None:
     out = io.BytesIO()
     entity_writer(schema)(out, entity)
     assert out.getvalue() == body
-    check_answer(entity, version)
+    check_response(entity, version)
 
 
-def check_answer(entity: Any, version: int) -> None:
+def check_response(entity: Any, version: int) -> None:
     assert entity.throttle_time.total_seconds() == 0.003
-    for topic, (name, partitions) in zip(entity.responses, ANSWERS, strict=True):
+    for topic, (name, partitions) in zip(entity.responses, RESPONSES, strict=True):
         assert topic.topic_id.bytes == IDS[name] if version >= 13 else topic.name == name
         for got, want in zip(topic.partition_responses, partitions, strict=True):
             assert (got.index, got.error_code) == (want.partition, want.error)
@@ -170,7 +170,7 @@ def check_answer(entity: Any, version: int) -> None:
 
 
 @pytest.mark.parametrize("frame", recorded("response", 0), ids=lambda frame: frame.name)
-def test_recorded_answers_come_out_byte_for_byte(frame: Recorded) -> None:
+def test_recorded_responses_round_trip_byte_for_byte(frame: Recorded) -> None:
     schema = load_response_schema(0, frame.version)
     header, position = entity_reader(schema.__header_schema__)(frame.raw, 0)
     entity: Any
@@ -195,9 +195,9 @@ def test_recorded_answers_come_out_byte_for_byte(frame: Recorded) -> None:
     assert raw[4:] == frame.raw
 
 
-def test_answers_below_version_3_have_the_old_shape() -> None:
-    answer = [("t", [PartitionProduced(1, 35)])]
-    v0 = encode_produce_response(7, 0, answer)
+def test_responses_below_version_3_use_the_old_layout() -> None:
+    topics = [("t", [PartitionProduced(1, 35)])]
+    v0 = encode_produce_response(7, 0, topics)
     assert v0 == bytes.fromhex("0000001d 00000007 00000001 0001 74 00000001 00000001 0023 ffffffffffffffff")
-    assert len(encode_produce_response(7, 1, answer)) == len(v0) + 4
-    assert len(encode_produce_response(7, 2, answer)) == len(v0) + 12
+    assert len(encode_produce_response(7, 1, topics)) == len(v0) + 4
+    assert len(encode_produce_response(7, 2, topics)) == len(v0) + 12

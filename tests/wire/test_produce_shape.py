@@ -1,4 +1,4 @@
-"""The short way through Produce gives what the usual way gives, or nothing."""
+"""The Produce fast path either agrees with the full codec or declines the request."""
 
 import random
 
@@ -49,27 +49,29 @@ def request(
     )
 
 
-def learnt(frame: memoryview, shapes: ProduceShapes | None = None) -> ProduceShapes:
-    shapes = shapes or ProduceShapes()
+def cache_with(frame: memoryview, templates: ProduceShapes | None = None) -> ProduceShapes:
+    templates = templates or ProduceShapes()
     header, position = parse_request_header(frame)
-    shapes.learn(frame, header, decode_produce(frame, position, header.version, NAMES))
-    return shapes
+    templates.learn(frame, header, decode_produce(frame, position, header.version, NAMES))
+    return templates
 
 
-def agrees(shapes: ProduceShapes, frame: memoryview) -> bool:
-    """Whether the short way takes *frame*; it must then say what the usual way says."""
-    found = shapes.match(frame)
+def agrees(templates: ProduceShapes, frame: memoryview) -> bool:
+    """Return whether the fast path accepts *frame*, and if so, assert that it agrees with the full codec."""
+    found = templates.match(frame)
     if found is None:
         return False
-    shape, records = found
+    template, records = found
     header, position = parse_request_header(frame)
-    usual = decode_produce(frame, position, header.version, NAMES)
-    assert usual.topics == [(shape.topic, [(shape.partition, records)])]
-    assert usual.transactional_id == shape.transactional_id
-    assert usual.acks != 0
-    row = PartitionProduced(shape.partition, 0, 7, None, 3)
-    expected = encode_produce_response(header.correlation_id, header.version, [(shape.topic_id or shape.topic, [row])])
-    assert shape.answer(frame, 7, None, 3) == expected
+    decoded = decode_produce(frame, position, header.version, NAMES)
+    assert decoded.topics == [(template.topic, [(template.partition, records)])]
+    assert decoded.transactional_id == template.transactional_id
+    assert decoded.acks != 0
+    row = PartitionProduced(template.partition, 0, 7, None, 3)
+    expected = encode_produce_response(
+        header.correlation_id, header.version, [(template.topic_id or template.topic, [row])]
+    )
+    assert template.answer(frame, 7, None, 3) == expected
     return True
 
 
@@ -80,38 +82,38 @@ def agrees(shapes: ProduceShapes, frame: memoryview) -> bool:
     st.sampled_from([9, 10, 11, 12]),
     st.sampled_from([None, "", "x", "other"]),
 )
-def test_repeated_requests_take_the_short_way(
+def test_repeated_requests_use_the_fast_path(
     topic: str, partition: int, bodies: list[bytes], version: int, name: str | None
 ) -> None:
-    shapes = learnt(request(topic, partition, b"first", version=version, transactional_id=name))
+    templates = cache_with(request(topic, partition, b"first", version=version, transactional_id=name))
     for number, body in enumerate(bodies):
         again = request(topic, partition, body, version=version, correlation=number - 2, transactional_id=name)
-        assert agrees(shapes, again)
+        assert agrees(templates, again)
 
 
-def test_topics_by_id_take_the_short_way_and_others_do_not() -> None:
-    shapes = learnt(request(version=13, topic_id=ID))
-    assert agrees(shapes, request(version=13, topic_id=ID, records=b"x" * 300, correlation=9))
-    assert not agrees(shapes, request(version=13, topic_id=ID[::-1]))
+def test_fast_path_requires_the_same_known_topic_id() -> None:
+    templates = cache_with(request(version=13, topic_id=ID))
+    assert agrees(templates, request(version=13, topic_id=ID, records=b"x" * 300, correlation=9))
+    assert not agrees(templates, request(version=13, topic_id=ID[::-1]))
     unknown = request(version=13, topic_id=ID[::-1])
-    assert not agrees(learnt(unknown), unknown)
+    assert not agrees(cache_with(unknown), unknown)
 
 
-def test_many_partitions_of_a_topic_and_bounded_memory() -> None:
-    shapes = ProduceShapes()
+def test_template_count_is_bounded() -> None:
+    templates = ProduceShapes()
     for partition in range(1000):
-        learnt(request("t", partition), shapes)
-        assert agrees(shapes, request("t", partition))
-    assert len(shapes._known) <= 64
-    assert not agrees(shapes, request("t", 1001))
+        cache_with(request("t", partition), templates)
+        assert agrees(templates, request("t", partition))
+    assert len(templates._templates) <= 64
+    assert not agrees(templates, request("t", 1001))
 
 
-def test_long_names_are_kept_of_fewer_shapes() -> None:
-    shapes = ProduceShapes()
+def test_total_template_size_is_bounded() -> None:
+    templates = ProduceShapes()
     for number in range(100):
         frame = request(client_id=f"{number:0900}")
-        assert agrees(learnt(frame, shapes), frame)
-    assert sum(map(len, shapes._known)) <= 8 * 1024
+        assert agrees(cache_with(frame, templates), frame)
+    assert sum(map(len, templates._templates)) <= 8 * 1024
 
 
 @pytest.mark.parametrize(
@@ -129,43 +131,43 @@ def test_long_names_are_kept_of_fewer_shapes() -> None:
         request(transactional_id="x"),
     ],
 )
-def test_other_requests_take_the_usual_way(other: memoryview) -> None:
-    assert not agrees(learnt(request()), other)
+def test_different_request_does_not_match_the_template(other: memoryview) -> None:
+    assert not agrees(cache_with(request()), other)
 
 
 @pytest.mark.parametrize(
     "frame",
     [request(acks=0), request(records=None), request(copies=2)],
 )
-def test_uncommon_requests_are_not_learnt(frame: memoryview) -> None:
-    assert not agrees(learnt(frame), frame)
+def test_ineligible_requests_create_no_template(frame: memoryview) -> None:
+    assert not agrees(cache_with(frame), frame)
 
 
-def test_log_append_time_is_in_the_answer() -> None:
+def test_response_has_the_log_append_time() -> None:
     frame = request()
-    found = learnt(frame).match(frame)
+    found = cache_with(frame).match(frame)
     assert found is not None
     expected = encode_produce_response(1, 9, [("t", [PartitionProduced(0, 0, 2**40, 5, 6)])])
     assert found[0].answer(frame, 2**40, 5, 6) == expected
 
 
 def test_every_truncation_and_20_000_mutations_agree_or_decline() -> None:
-    shapes = learnt(request())
+    templates = cache_with(request())
     whole = request(records=bytes(range(200)) * 2)
     for stop in range(len(whole)):
-        assert not agrees(shapes, whole[:stop])
-    dice = random.Random(7)
+        assert not agrees(templates, whole[:stop])
+    rng = random.Random(7)
     for _ in range(20_000):
         mutated = bytearray(whole)
-        for _ in range(dice.randint(1, 3)):
-            mutated[dice.randrange(len(mutated))] = dice.choice([0, 0x7F, 0x80, 0xFF, dice.randrange(256)])
+        for _ in range(rng.randint(1, 3)):
+            mutated[rng.randrange(len(mutated))] = rng.choice([0, 0x7F, 0x80, 0xFF, rng.randrange(256)])
         try:
-            agrees(shapes, memoryview(mutated))
+            agrees(templates, memoryview(mutated))
         except BadFrame:
-            pytest.fail("the short way took what the usual way refuses")
+            pytest.fail("the fast path accepted a request that the full decoder rejects")
 
 
-def test_long_names_are_not_kept() -> None:
+def test_requests_with_very_long_names_create_no_template() -> None:
     for long in ({"topic": "t" * 2000}, {"transactional_id": "x" * 2000}, {"client_id": "c" * 2000}):
-        assert learnt(request(**long))._known == {}  # type: ignore[arg-type]
-    assert learnt(request(topic="t" * 249, client_id="c" * 249, transactional_id="x" * 249))._known
+        assert cache_with(request(**long))._templates == {}  # type: ignore[arg-type]
+    assert cache_with(request(topic="t" * 249, client_id="c" * 249, transactional_id="x" * 249))._templates

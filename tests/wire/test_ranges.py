@@ -1,4 +1,4 @@
-"""Versions of the APIs that carry records and offsets, beside what Kafka 4.3.1 said it serves."""
+"""The supported versions of the main APIs, compared with the ApiVersions response of Kafka 4.3.1."""
 
 from typing import Any
 
@@ -13,11 +13,11 @@ from wire.frames import recorded
 @pytest.mark.parametrize(
     "key", [ApiKey.PRODUCE, ApiKey.FETCH, ApiKey.METADATA, ApiKey.OFFSET_COMMIT, ApiKey.OFFSET_FETCH]
 )
-def test_the_range_is_kafkas(key: ApiKey) -> None:
+def test_supported_version_range_matches_kafka(key: ApiKey) -> None:
     frame = recorded("response", ApiKey.API_VERSIONS)[-1]
     schema = load_response_schema(ApiKey.API_VERSIONS, frame.version)
     _, position = entity_reader(schema.__header_schema__)(frame.raw, 0)
-    answer: Any
-    answer, _ = entity_reader(schema)(frame.raw, position)
-    (row,) = [row for row in answer.api_keys if row.api_key == key]
+    response: Any
+    response, _ = entity_reader(schema)(frame.raw, position)
+    (row,) = [row for row in response.api_keys if row.api_key == key]
     assert (API[key].first, API[key].last) == (row.min_version, row.max_version)

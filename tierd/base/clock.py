@@ -1,4 +1,4 @@
-"""Time is passed in: production code takes a Clock, tests a FakeClock (tests/kit/clock.py)."""
+"""The injectable clock. Production code takes a `Clock`, so that tests can pass a fake one."""
 
 import time
 from datetime import UTC, datetime
@@ -7,10 +7,10 @@ from typing import Protocol
 
 class Clock(Protocol):
     def now_ms(self) -> int:
-        """Wall clock, milliseconds since 1970."""
+        """Return the wall clock time in milliseconds since the Unix epoch."""
 
     def monotonic_ms(self) -> int:
-        """Milliseconds that never run backwards; only differences mean anything."""
+        """Return a monotonic time in milliseconds. Only differences are meaningful."""
 
 
 class SystemClock:
@@ -22,5 +22,5 @@ class SystemClock:
 
 
 def utc(at_ms: int) -> str:
-    """A wall clock time for people. Raises OverflowError, ValueError or OSError beyond what a calendar reaches."""
+    """Format a wall clock time. Raise OverflowError, ValueError or OSError if it is outside the calendar's range."""
     return datetime.fromtimestamp(at_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")

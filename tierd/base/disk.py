@@ -1,7 +1,6 @@
-"""The seam for durable file work: `storage/disk.py` is real, the power of `tests/kit/model_disk.py` can be cut.
+"""The interface for durable file operations. `PosixDisk` implements it, and a test double simulates power loss.
 
-Whoever writes files that must survive gets a Disk; nobody calls os.write, os.rename or os.unlink beside it.
-Reads need no seam: readers open files themselves.
+Code that writes durable files must use a Disk instead of os.write, os.rename or os.unlink. Readers open files directly.
 """
 
 from pathlib import Path
@@ -11,14 +10,14 @@ from typing_extensions import Buffer
 
 
 class DiskFile(Protocol):
-    """An open file for writing. Not thread-safe except `fsync`, which may run in a thread beside appends."""
+    """A file that is open for writing. Not thread-safe, except that `fsync` may run concurrently with appends."""
 
     @property
     def fd(self) -> int:
-        """The descriptor, readable with pread; owned by this object."""
+        """The descriptor, which this object owns. It may be read with pread."""
 
     def pwrite(self, data: Buffer, position: int) -> None:
-        """Write all of *data* at *position*. Raises DiskFull or OSError; a short write is finished or raised."""
+        """Write all of *data* at *position*, continuing after a short write. Raise DiskFull or OSError."""
 
     def truncate(self, size_bytes: int) -> None: ...
 
@@ -28,13 +27,13 @@ class DiskFile(Protocol):
 
 
 class Disk(Protocol):
-    """Durable file operations; each is one step at which a test can cut the power."""
+    """Durable file operations. Each is one step after which a test can simulate power loss."""
 
     def open(self, path: Path, *, create: bool = False) -> DiskFile:
-        """Open for reading and writing; with *create* make the file when missing (its name lasts after fsync_dir)."""
+        """Open for reading and writing. With *create*, create a missing file; its name is durable after `fsync_dir`."""
 
     def write_new(self, path: Path, data: Buffer) -> None:
-        """Create or overwrite *path* with *data*; not durable until fsync_file."""
+        """Create or overwrite *path* with *data*. The content is durable only after `fsync_file`."""
 
     def fsync_file(self, path: Path) -> None: ...
 
@@ -43,25 +42,25 @@ class Disk(Protocol):
     def replace(self, source: Path, target: Path) -> None: ...
 
     def link_new(self, source: Path, target: Path) -> None:
-        """Hard-link *source* as *target*; FileExistsError when *target* is there (the atomic create-if-absent)."""
+        """Hard-link *source* as *target*, or raise FileExistsError. This is an atomic create-if-absent."""
 
     def unlink(self, path: Path) -> None: ...
 
     def mkdir(self, path: Path) -> None:
-        """Make *path* and missing parents; fine when it is there."""
+        """Create *path* and any missing parents. An existing directory is not an error."""
 
     def rmdir(self, path: Path) -> None: ...
 
     def set_mtime(self, path: Path, mtime_ms: int) -> None: ...
 
     def free_bytes(self, path: Path) -> int:
-        """Free space for us on the file system that holds *path*."""
+        """Return the space available to this process on the file system of *path*."""
 
 
 def publish(disk: Disk, path: Path, data: Buffer) -> None:
-    """Make *path* hold *data* or keep its old content, even across power loss."""
+    """Replace *path* with *data* durably. After a power loss, it has either the old or the new content."""
     tmp = path.with_name(path.name + ".tmp")
     disk.write_new(tmp, data)
-    disk.fsync_file(tmp)  # content before name
+    disk.fsync_file(tmp)  # the content must be durable before the rename
     disk.replace(tmp, path)
-    disk.fsync_dir(path.parent)  # the name itself
+    disk.fsync_dir(path.parent)  # makes the rename durable

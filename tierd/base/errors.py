@@ -1,16 +1,16 @@
-"""The root of tierd's errors, and those that every room shares.
+"""The base class of tierd's errors, and the errors that several packages share.
 
-One class per thing the caller does differently; facts are attributes; the text says what, where and
-what to do next. OSError and HTTP statuses are mapped once, at the seam that met them.
+There is one class for each case that callers handle differently. Details are attributes, and the message says what
+failed, where, and what to do. OSErrors and HTTP statuses are mapped once, by the code that receives them.
 """
 
 
 class TierdError(Exception):
-    """Root of every error that tierd raises on purpose; anything else is a bug."""
+    """The base class of every expected error. Any other exception is a bug."""
 
 
 class CorruptFile(TierdError):
-    """Bytes on disk or in the bucket do not parse; never retried."""
+    """A file or object cannot be parsed. This is never retried."""
 
     def __init__(self, where: str, position: int, reason: str) -> None:
         super().__init__(f"{where}: byte {position}: {reason}")
@@ -20,24 +20,25 @@ class CorruptFile(TierdError):
 
 
 class StartRefused(TierdError):
-    """The daemon must not start (lock, foreign claim, wrong bucket); exit code 4."""
+    """The daemon must not start (directory locked, bucket claimed by another instance, wrong bucket). Exit code 4."""
 
 
 class RemoteUnavailable(TierdError):
-    """The bucket did not answer in time; safe to retry. Exit code 5 where a verb needed it."""
+    """The bucket is unavailable, and the operation may be retried. Exit code 5 if a command needed the bucket."""
 
 
 class Archived(TierdError):
-    """What was asked for lies in a storage class that has to be thawed first (`tierd restore --thaw`): hours."""
+    """The data is in an archive storage class and must be restored first (`tierd restore --thaw`), which takes
+    hours."""
 
 
 class WorkerGone(TierdError):
-    """The process that did the work ended; nothing was half done, it may be asked for again."""
+    """The worker process exited. Its job had no partial effect and may be resubmitted."""
 
 
 class DiskFull(TierdError):
-    """No room (or less than the reserve) on a local disk; served again when space is back."""
+    """A local disk is full or below its reserve. Writes succeed again once there is space."""
 
 
 class Usage(TierdError):
-    """The caller's arguments or settings are wrong; exit code 2."""
+    """The arguments or settings are invalid. Exit code 2."""

@@ -1,4 +1,4 @@
-"""Exit codes of every verb, and which error gives which; the one place that says so."""
+"""The exit codes of all commands, and the mapping from errors to exit codes."""
 
 from enum import IntEnum
 
@@ -11,13 +11,13 @@ class Exit(IntEnum):
     DONE = 0
     FAILED = 1
     USAGE = 2
-    """Wrong arguments or settings."""
+    """Invalid arguments or settings."""
     PINNED = 3
-    """Something stays that may not be copied yet."""
+    """Some data cannot be uploaded yet, for example because of an open transaction."""
     REFUSED = 4
-    """Start refused: lock, foreign claim, wrong bucket."""
+    """Startup was refused: directory locked, bucket claimed by another instance, or wrong bucket."""
     BUCKET_SILENT = 5
-    """The bucket does not answer."""
+    """The bucket is unavailable."""
 
 
 _BY_ERROR: tuple[tuple[type[TierdError], Exit], ...] = (

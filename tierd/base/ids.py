@@ -1,4 +1,4 @@
-"""16-byte ids as Kafka writes them: 22 characters of URL-safe base64 without padding."""
+"""Identifiers of topics and partitions. A `Uuid` is written as in Kafka: 22 characters of unpadded URL-safe base64."""
 
 import base64
 import binascii
@@ -17,7 +17,7 @@ class Uuid:
 
     def __post_init__(self) -> None:
         if len(self.raw) != ID_BYTES:
-            raise ValueError(f"an id has {ID_BYTES} bytes, got {len(self.raw)}")
+            raise ValueError(f"an id must have {ID_BYTES} bytes, got {len(self.raw)}")
 
     def __str__(self) -> str:
         return base64.urlsafe_b64encode(self.raw)[:ID_CHARS].decode("ascii")
@@ -26,20 +26,20 @@ class Uuid:
     def parse(cls, text: str) -> Self:
         """Raise ValueError unless *text* is exactly 22 characters of URL-safe base64."""
         if len(text) != ID_CHARS:
-            raise ValueError(f"an id has {ID_CHARS} characters, got {text!r}")
+            raise ValueError(f"an id must have {ID_CHARS} characters, got {text!r}")
         try:
             return cls(base64.b64decode(text + "==", altchars=b"-_", validate=True))
         except binascii.Error as error:
-            raise ValueError(f"not an id: {text!r}: {error}") from error
+            raise ValueError(f"invalid id {text!r}: {error}") from error
 
 
 NO_ID = Uuid(bytes(ID_BYTES))
-"""Stands for no id on the wire and in Kafka's records."""
+"""The zero id, which means "no id" in the protocol and in Kafka's records."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class TopicPartition:
-    """A partition by name; what clients speak of."""
+    """A partition identified by topic name, as clients use it."""
 
     topic: str
     partition: int
@@ -50,7 +50,7 @@ class TopicPartition:
 
 @dataclass(frozen=True, slots=True, order=True)
 class PartitionId:
-    """A partition by topic id; what the catalog and the bucket speak of (names come back, ids never)."""
+    """A partition identified by topic id, as in the catalog and the bucket. Names can be reused, but ids never are."""
 
     topic_id: Uuid
     partition: int

@@ -1,6 +1,6 @@
-"""Log lines on stderr: time, weight, room, event, then the facts given as `extra={...}` as key=value.
+"""Log output on stderr: time, level, logger and message, followed by the `extra={...}` fields as key=value.
 
-Both processes call `to_stderr` once; library code only calls `logging.getLogger(__name__)`.
+Each process calls `configure_logging` once. Other code only calls `logging.getLogger(__name__)`.
 """
 
 import json
@@ -15,9 +15,11 @@ _STANDARD = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", 
 class FactFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         when = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds").removesuffix("+00:00")
-        facts = "".join(f" {name}={_fact(value)}" for name, value in vars(record).items() if name not in _STANDARD)
+        fields = "".join(
+            f" {name}={_format_value(value)}" for name, value in vars(record).items() if name not in _STANDARD
+        )
         text = (
-            f"{when}Z {record.levelname.lower():7} {record.name.removeprefix('tierd.')}: {record.getMessage()}{facts}"
+            f"{when}Z {record.levelname.lower():7} {record.name.removeprefix('tierd.')}: {record.getMessage()}{fields}"
         )
         if record.exc_info:
             text += "\n" + self.formatException(record.exc_info)
@@ -25,40 +27,40 @@ class FactFormatter(logging.Formatter):
 
 
 def to_stderr(level: str) -> None:
-    """Send tierd's log lines from *level* (debug, info, warning, error) on to stderr; of libraries, warnings."""
+    """Log to stderr: tierd's messages from *level* (debug, info, warning, error) up, and libraries' from warning up."""
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(FactFormatter())
     logging.basicConfig(handlers=[handler], level=logging.WARNING, force=True)
     logging.getLogger("tierd").setLevel(level.upper())
-    # It warns of every job that is due again while it still runs, which is meant: the next run does the work of both.
+    # APScheduler warns when a job is due while it is still running. That is expected: the next run catches up.
     logging.getLogger("apscheduler").setLevel(logging.ERROR)
 
 
-def _fact(value: object) -> str:
+def _format_value(value: object) -> str:
     text = str(value)
     return json.dumps(text) if not text.isprintable() or not text or any(c in ' ="' for c in text) else text
 
 
-_KEYS = 10_000
+_MAX_KEYS = 10_000
 
 
 class Doubling:
-    """Which of many equal failures are worth a line: the first, then each one that doubles their number."""
+    """Selects which repeats of a failure to log: the 1st, 2nd, 4th, 8th and so on."""
 
-    def __init__(self, most: int = _KEYS) -> None:
-        """At *most* keys; then all are forgotten, and counted anew."""
-        self._most = most
-        self._times: dict[int, int] = {}
-        """By the key's hash: it may hold what a stranger has said, however long."""
+    def __init__(self, most: int = _MAX_KEYS) -> None:
+        """Track up to *most* keys. Beyond that, all counts are reset."""
+        self._max_keys = most
+        self._counts: dict[int, int] = {}
+        """Counts by the key's hash, because a key may contain arbitrarily long text from an untrusted client."""
 
     def failed(self, key: Hashable) -> int | None:
-        """How often *key* has failed when that is to be said, else None. Any thread."""
-        if len(self._times) >= self._most:
-            self._times.clear()
-        known = hash(key)
-        times = self._times[known] = self._times.get(known, 0) + 1
-        return times if times & (times - 1) == 0 else None
+        """Count a failure of *key*. Return the count if it should be logged, otherwise None. Thread-safe."""
+        if len(self._counts) >= self._max_keys:
+            self._counts.clear()
+        key_hash = hash(key)
+        count = self._counts[key_hash] = self._counts.get(key_hash, 0) + 1
+        return count if count & (count - 1) == 0 else None
 
     def well(self, key: Hashable) -> None:
-        """It works again."""
-        self._times.pop(hash(key), None)
+        """Reset the count of *key* after a success."""
+        self._counts.pop(hash(key), None)

@@ -1,4 +1,4 @@
-"""Who a connection speaks for: what handlers, rules, quotas and audit lines may ask of it."""
+"""The identity of a client connection, as request handlers, ACLs, quotas and the audit log see it."""
 
 from dataclasses import dataclass
 from typing import Final
@@ -8,7 +8,7 @@ USER: Final = "User"
 
 @dataclass(frozen=True, slots=True)
 class Principal:
-    """A type and a name, as Kafka has them; two of the same text are the same."""
+    """A Kafka principal, such as `User:alice`."""
 
     kind: str
     name: str
@@ -18,28 +18,28 @@ class Principal:
 
     @classmethod
     def parse(cls, text: str) -> "Principal":
-        """`User:alice`. Raises ValueError."""
+        """Parse `TYPE:NAME`. Raise ValueError."""
         kind, colon, name = text.partition(":")
         if not colon or not kind or not name:
-            raise ValueError("not TYPE:NAME, such as User:alice")
+            raise ValueError("expected TYPE:NAME, such as User:alice")
         return cls(kind, name)
 
 
 ANONYMOUS: Final = Principal(USER, "ANONYMOUS")
-"""Who did not say who it is."""
+"""The principal of an unauthenticated client."""
 
 
 @dataclass(frozen=True, slots=True)
 class Session:
-    """One for each connection, shared by its requests; another one takes its place when the client authenticates."""
+    """The identity shared by a connection's requests. It is replaced when the client authenticates."""
 
     principal: Principal = ANONYMOUS
     listener: str = ""
-    """Name of the listener that it came in through."""
+    """The name of the listener that accepted the connection."""
     host: str = ""
-    """Address of the client, without a port."""
+    """The client's address, without the port."""
     tls: bool = False
 
 
 NOBODY: Final = Session()
-"""Of a request that came through no connection."""
+"""The session of a request that did not come from a connection."""

@@ -1,4 +1,4 @@
-"""Half-open ranges of offsets: joined, and what they leave out. Pure."""
+"""Arithmetic on half-open offset ranges: merging, coverage and gaps."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -9,16 +9,16 @@ Span = tuple[int, int]
 
 @dataclass(frozen=True, slots=True)
 class Awaited:
-    """Offsets [start, stop) that a log lacks and may still get: readers wait before them."""
+    """Offsets [start, stop) that are missing from a log but may still arrive. Consumers wait at *start*."""
 
     start: int
     stop: int
     stable_to: int
-    """Readers of committed records wait here: a transaction begins whose end may lie in them."""
+    """Where read_committed consumers wait: the start of a transaction that may end in the missing range."""
 
 
 def runs(spans: Iterable[Span]) -> list[Span]:
-    """Joined where they touch or overlap, ascending."""
+    """Merge adjacent and overlapping ranges, and return them in ascending order."""
     joined: list[Span] = []
     for start, stop in sorted(spans):
         if joined and start <= joined[-1][1]:
@@ -29,15 +29,15 @@ def runs(spans: Iterable[Span]) -> list[Span]:
 
 
 def covers(spans: Iterable[Span], start: int, stop: int) -> bool:
-    """Whether *spans* hold every offset of [start, stop)."""
+    """Return whether *spans* contain every offset in [start, stop)."""
     return any(begin <= start and stop <= end for begin, end in runs(spans))
 
 
 def uncovered(spans: Iterable[Span], start: int, stop: int) -> list[Span]:
-    """What of [start, stop) none of *spans* has, ascending."""
-    found: list[Span] = []
+    """Return the parts of [start, stop) that none of *spans* contains, in ascending order."""
+    gaps: list[Span] = []
     for begin, end in [*sorted(spans), (stop, stop)]:
         if min(begin, stop) > start:
-            found.append((start, min(begin, stop)))
+            gaps.append((start, min(begin, stop)))
         start = max(start, end)
-    return found
+    return gaps

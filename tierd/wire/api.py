@@ -1,7 +1,7 @@
-"""API keys, the versions tierd serves, and from which version a message is "flexible" (compact lengths, tagged fields).
+"""API keys, the versions that tierd supports, and the first flexible version (compact lengths, tagged fields) of each.
 
-Advertised ranges: at least those that the clients of the bench pick, and Produce from 0 although 0-2 are refused:
-with a higher minimum old librdkafka silently sends gzip, snappy and lz4 batches uncompressed (KAFKA-18659).
+The ranges include every version that the tested clients choose. Produce is advertised from version 0 although 0-2 are
+rejected: with a higher minimum, old librdkafka silently sends gzip, snappy and lz4 batches uncompressed (KAFKA-18659).
 """
 
 from enum import IntEnum
@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 
 class ApiKey(IntEnum):
-    """The APIs that tierd serves; values are on the wire."""
+    """The APIs that tierd supports, with their protocol keys."""
 
     PRODUCE = 0
     FETCH = 1
@@ -67,17 +67,17 @@ class ApiKey(IntEnum):
 
 
 NEVER: Final = 1 << 15
-"""`flexible_from` of an API without compact lengths."""
+"""The value of `flexible_from` or `topic_ids_from` if no version has that feature."""
 
 
 class Versions(NamedTuple):
-    """Versions [first, last] of one API, both inclusive as on the wire."""
+    """The supported versions of one API, from *first* to *last* inclusive."""
 
     first: int
     last: int
     flexible_from: int
     topic_ids_from: int = NEVER
-    """From which version on topics go by id, where tierd reads the message itself."""
+    """The first version that identifies topics by id. Set only for Produce and Fetch, which have their own codecs."""
 
 
 API: Final[dict[int, Versions]] = {
@@ -135,7 +135,7 @@ API: Final[dict[int, Versions]] = {
     ApiKey.LIST_TRANSACTIONS: Versions(0, 2, 0),
     ApiKey.DESCRIBE_PRODUCERS: Versions(0, 0, 0),
 }
-"""What ApiVersions answers, in this order."""
+"""The content of the ApiVersions response, in this order."""
 
 PRODUCE_SERVED_FROM: Final = 3
 """Older Produce requests (magic 0 and 1) are answered with UNSUPPORTED_VERSION, as Kafka 4 does."""
@@ -148,13 +148,13 @@ def is_served(api_key: int, version: int) -> bool:
 
 
 def is_flexible(api_key: int, version: int) -> bool:
-    """Whether the request has compact lengths; KeyError for an API that is not served."""
+    """Return whether this version uses compact lengths. Raise KeyError for an unsupported API."""
     return version >= API[api_key].flexible_from
 
 
 def has_flexible_header(api_key: int, version: int) -> bool:
-    """Whether the response header carries tagged fields.
+    """Return whether the response header has tagged fields.
 
-    Never in ApiVersions: a client must read that answer before it knows what the broker speaks.
+    That of ApiVersions never has, because a client must parse it before it knows the broker's versions.
     """
     return version >= API[api_key].flexible_from and api_key != ApiKey.API_VERSIONS

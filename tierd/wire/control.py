@@ -1,6 +1,6 @@
-"""Every API but Produce and Fetch: kio's message classes, decoded by `schema`, encoded by kio.
+"""The codec for every API except Produce and Fetch. It uses kio's message classes and encoder, and `schema_decoder`.
 
-`make_response` lets a handler answer all versions with one call: fields that a version does not have are left out.
+`make_response` lets a handler answer all versions with one call, by omitting the fields that a version lacks.
 """
 
 import dataclasses
@@ -26,10 +26,10 @@ _EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 
 
 def decode_control(api_key: int, version: int, body: memoryview) -> RequestPayload:
-    """Decode a request body of a version that is served. Raises BadFrame; memory stays within `MAX_ELEMENTS`.
+    """Decode the request body of a supported version. Raise BadFrame. Memory use is bounded by `MAX_ELEMENTS`.
 
-    Bytes behind the last field are passed over, as Kafka does: librdkafka 2.16 sends three zeros too many when it asks
-    for the metadata of all topics in version 13.
+    Like Kafka, ignore bytes after the last field: librdkafka 2.16 sends three extra zeros in a Metadata v13 request for
+    all topics.
     """
     entity = load_request_schema(api_key, version)
     source = Input(body, 0)
@@ -41,7 +41,7 @@ def decode_control(api_key: int, version: int, body: memoryview) -> RequestPaylo
 
 
 def encode_control(correlation_id: int, version: int, response: ResponsePayload) -> bytes:
-    """The whole frame, length word included."""
+    """Return the complete frame, including its length prefix."""
     body = io.BytesIO()
     entity_writer(type(response))(body, response)
     return framed(response_header(response.__api_key__, version, correlation_id), body.getvalue())
@@ -50,9 +50,9 @@ def encode_control(correlation_id: int, version: int, response: ResponsePayload)
 def make_response(api_key: int, version: int, **fields: object) -> ResponsePayload:
     """Build the response of *version* from plain values.
 
-    Times are int milliseconds, error codes ints, arrays iterables, nested messages mappings; a ready kio value is
-    taken too. A field that this version lacks is left out, one that no version has is a TypeError, a missing one gets
-    its default or the zero of its type.
+    Times are integer milliseconds, error codes are integers, arrays are iterables and nested messages are mappings. kio
+    values are also accepted. A field that this version lacks is omitted, and one that no version has raises TypeError.
+    A missing field gets its default, or the zero value of its type.
     """
     entity = load_response_schema(api_key, version)
     response: ResponsePayload = _build(entity, fields)
@@ -60,41 +60,41 @@ def make_response(api_key: int, version: int, **fields: object) -> ResponsePaylo
 
 
 def _build(entity: type[Any], values: Mapping[str, object]) -> Any:
-    unknown = values.keys() - _names(entity.__api_key__, entity.__name__)
+    unknown = values.keys() - _all_field_names(entity.__api_key__, entity.__name__)
     if unknown:
         raise TypeError(f"no version of {entity.__name__} has {', '.join(sorted(unknown))}")
-    return entity(**{shape.name: _value(shape, values) for shape in shapes(entity)})
+    return entity(**{spec.name: _field_value(spec, values) for spec in shapes(entity)})
 
 
-def _value(shape: Shape, values: Mapping[str, object]) -> object:
-    if shape.name not in values:
-        return _zero(shape) if shape.default is dataclasses.MISSING else shape.default
-    value: Any = values[shape.name]
-    if not shape.array or value is None:
-        return _element(shape, value)
-    return tuple([_element(shape, element) for element in value])
+def _field_value(spec: Shape, values: Mapping[str, object]) -> object:
+    if spec.name not in values:
+        return _zero_value(spec) if spec.default is dataclasses.MISSING else spec.default
+    value: Any = values[spec.name]
+    if not spec.array or value is None:
+        return _convert_element(spec, value)
+    return tuple([_convert_element(spec, element) for element in value])
 
 
-def _element(shape: Shape, value: Any) -> object:
-    if shape.entity is not None and isinstance(value, Mapping):
-        return _build(shape.entity, value)
-    if shape.kafka_type == "error_code":
+def _convert_element(spec: Shape, value: Any) -> object:
+    if spec.entity is not None and isinstance(value, Mapping):
+        return _build(spec.entity, value)
+    if spec.kafka_type == "error_code":
         return KioErrorCode(value)
-    if shape.kafka_type in ("timedelta_i32", "timedelta_i64") and not isinstance(value, datetime.timedelta):
+    if spec.kafka_type in ("timedelta_i32", "timedelta_i64") and not isinstance(value, datetime.timedelta):
         return datetime.timedelta(milliseconds=value)
-    if shape.kafka_type == "datetime_i64" and isinstance(value, int):
+    if spec.kafka_type == "datetime_i64" and isinstance(value, int):
         return _EPOCH + datetime.timedelta(milliseconds=value)
     return value
 
 
-def _zero(shape: Shape) -> object:
-    if shape.array and not shape.nullable:
+def _zero_value(spec: Shape) -> object:
+    if spec.array and not spec.nullable:
         return ()
-    if shape.nullable or shape.kafka_type == "uuid":
+    if spec.nullable or spec.kafka_type == "uuid":
         return None
-    if shape.entity is not None:
-        return _build(shape.entity, {})
-    return _ZEROS.get(shape.kafka_type or "", 0)
+    if spec.entity is not None:
+        return _build(spec.entity, {})
+    return _ZEROS.get(spec.kafka_type or "", 0)
 
 
 _ZEROS: dict[str, object] = {
@@ -109,17 +109,17 @@ _ZEROS: dict[str, object] = {
 
 
 @functools.cache
-def _names(api_key: int, class_name: str) -> frozenset[str]:
-    """Field names that the class has in any version of the API."""
+def _all_field_names(api_key: int, class_name: str) -> frozenset[str]:
+    """Return the field names that the class has in any version of the API."""
     names: set[str] = set()
     for version in schema_name_map[api_key_map[api_key]]:
-        names |= _collect(load_response_schema(api_key, version), class_name)
+        names |= _collect_field_names(load_response_schema(api_key, version), class_name)
     return frozenset(names)
 
 
-def _collect(entity: type[Any], class_name: str) -> set[str]:
-    names = {shape.name for shape in shapes(entity)} if entity.__name__ == class_name else set()
-    for shape in shapes(entity):
-        if shape.entity is not None:
-            names |= _collect(shape.entity, class_name)
+def _collect_field_names(entity: type[Any], class_name: str) -> set[str]:
+    names = {spec.name for spec in shapes(entity)} if entity.__name__ == class_name else set()
+    for spec in shapes(entity):
+        if spec.entity is not None:
+            names |= _collect_field_names(spec.entity, class_name)
     return names

@@ -1,4 +1,4 @@
-"""Kafka's error codes, and what is wrong with a frame that cannot be answered at all."""
+"""Kafka's error codes, and the exceptions for frames that cannot be decoded."""
 
 from enum import IntEnum
 
@@ -6,21 +6,21 @@ from tierd.base.errors import TierdError
 
 
 class BadFrame(TierdError):
-    """The peer sent bytes that are no Kafka request; the connection is closed: nothing after them can be trusted."""
+    """The client sent an invalid request. The connection is closed, because the bytes that follow cannot be trusted."""
 
 
 class FrameTooLarge(BadFrame):
-    """The length word is negative or above the limit; nothing of the frame was stored."""
+    """The length prefix is negative or above the limit. No memory was allocated for the frame."""
 
     def __init__(self, size_bytes: int, limit_bytes: int) -> None:
-        hint = " (HTTP or TLS spoken to a plain Kafka port?)" if size_bytes >= 1 << 24 else ""
+        hint = " (is the client using HTTP or TLS on a plaintext Kafka port?)" if size_bytes >= 1 << 24 else ""
         super().__init__(f"frame of {size_bytes} bytes, limit {limit_bytes}{hint}")
         self.size_bytes = size_bytes
         self.limit_bytes = limit_bytes
 
 
 class ErrorCode(IntEnum):
-    """Every code of the protocol under Kafka's name (source: the public protocol guide)."""
+    """Every error code of the protocol, with its name from Kafka's protocol guide."""
 
     UNKNOWN_SERVER_ERROR = -1
     NONE = 0

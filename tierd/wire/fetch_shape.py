@@ -1,8 +1,8 @@
-"""The shape of a consumer's requests: all but correlation id, session and offset repeats, so it is parsed once.
+"""The Fetch fast path. A consumer's requests differ only in correlation id, session and offset, so one is a template.
 
-A request of the common form (flexible version, one partition of one topic) is recognised by its constant bytes, and
-its answer made from those that were made before. Everything else takes the usual way (`wire.fetch`). Saves most of the
-Python per request; tests/wire and tests/broker compare both ways.
+A flexible-version request for a single partition is recognized by its constant bytes, and its response is built from
+precomputed parts. This avoids most of the Python work per request. All other requests use `wire.fetch`. The tests
+compare both paths.
 """
 
 import struct
@@ -15,18 +15,20 @@ from tierd.wire.header import LENGTH_BYTES, RequestHeader
 from tierd.wire.primitives import read_compact_topic, read_topic_id, uvarint
 
 TAIL: Final = b"\0\0\0"
-"""What follows the records: no tags of the partition, the topic and the answer."""
-_SESSION_AT: Final = 17  # in the body: replica, max wait, min bytes, max bytes, isolation
+"""The bytes after the records: the empty tagged fields of the partition, the topic and the response."""
+_SESSION_AT: Final = 17  # offset in the body, after replica id, max wait, min bytes, max bytes and isolation level
 _REPLICA_BYTES: Final = 4
 _REPLICA_UNTIL: Final = 14
 _SESSION_BYTES: Final = 8
-_LONGEST: Final = 1024  # of a request: it is kept as long as its connection, and its sender chooses the names
+_MAX_REQUEST_BYTES: Final = (
+    1024  # the template lives as long as its connection, and the client controls the length of the names
+)
 _ONE: Final = uvarint(2)  # a compact count of one
 _INDEX_AND_EPOCH: Final = 8
 
 
 class Asked(NamedTuple):
-    """What one request says beside its shape."""
+    """The fields of a request that are not part of its template."""
 
     correlation_id: int
     session_id: int
@@ -35,26 +37,26 @@ class Asked(NamedTuple):
 
 
 class FetchShape:
-    """One partition of one topic as one client asks for it. A connection keeps the last one."""
+    """The template of one client's requests for one partition. A connection keeps the most recent one."""
 
-    __slots__ = ("_answer", "_constant", "_fields", "_head", "_length", "_rest_bytes", "request", "topic", "want")
+    __slots__ = ("_constant", "_fields", "_head", "_length", "_response", "_rest_bytes", "request", "topic", "want")
 
     def __init__(self, frame: memoryview, session_at: int, offset_at: int, topic: bytes, request: FetchRequest) -> None:
-        between, behind = offset_at - session_at - _SESSION_BYTES, len(frame) - offset_at - 8
-        self._fields = struct.Struct(f">4si{session_at - 8}sii{between}sq{behind}s")
+        between, after = offset_at - session_at - _SESSION_BYTES, len(frame) - offset_at - 8
+        self._fields = struct.Struct(f">4si{session_at - 8}sii{between}sq{after}s")
         self._length = len(frame)
         start, _, begin, _, _, middle, _, end = self._fields.unpack(frame)
         self._constant = (start, begin, middle, end)
         self.request = request
-        """The request that was decoded first; only its session and offset were its own."""
+        """The request that the template was created from. Only its session and offset vary."""
         self.topic, (self.want,) = request.topics[0]
         self._head = _ONE + topic + _ONE
         # Length, correlation id, no tags, throttle, error, session, topic; partition, error and three offsets.
-        self._answer = struct.Struct(f">iiBihi{len(self._head)}sihqqq")
-        self._rest_bytes = self._answer.size - LENGTH_BYTES + len(TAIL)
+        self._response = struct.Struct(f">iiBihi{len(self._head)}sihqqq")
+        self._rest_bytes = self._response.size - LENGTH_BYTES + len(TAIL)
 
     def match(self, frame: memoryview) -> Asked | None:
-        """What *frame* asks; None when the usual way must decide."""
+        """Return the variable fields of *frame*, or None if it does not match and needs the full decoder."""
         if len(frame) != self._length:
             return None
         start, correlation, begin, session, epoch, middle, offset, end = self._fields.unpack(frame)
@@ -72,17 +74,16 @@ class FetchShape:
         aborted: Sequence[Aborted] | None,
         records_length: int,
     ) -> bytes:
-        """What goes before the records, which `TAIL` follows."""
+        """Return the response bytes that precede the records. `TAIL` follows the records."""
         rest = aborted_rows(aborted) + uvarint(records_length + 1)
         size = self._rest_bytes + len(rest) + records_length
         row = (self.want[0], 0, high_watermark, last_stable, log_start)
-        return self._answer.pack(size, asked[0], 0, 0, 0, session_id, self._head, *row) + rest
+        return self._response.pack(size, asked[0], 0, 0, 0, session_id, self._head, *row) + rest
 
 
 def learn(frame: memoryview, header: RequestHeader, position: int, request: FetchRequest) -> FetchShape | None:
-    """The shape of a request whose body begins at *position* and that was decoded the usual way; None when it is not
-    of the common form."""
-    if not is_flexible(ApiKey.FETCH, header.version) or len(frame) > _LONGEST:
+    """Return a template for a fully decoded request whose body starts at *position*, or None if it is not eligible."""
+    if not is_flexible(ApiKey.FETCH, header.version) or len(frame) > _MAX_REQUEST_BYTES:
         return None
     topics = request.topics
     if len(topics) != 1 or len(topics[0][1]) != 1 or request.forgotten:
@@ -92,6 +93,6 @@ def learn(frame: memoryview, header: RequestHeader, position: int, request: Fetc
     read_topic = read_topic_id if header.version >= API[ApiKey.FETCH].topic_ids_from else read_compact_topic
     _, partitions_at = read_topic(frame, topic_at)
     if frame[topic_at - 1] != 2 or frame[partitions_at] != 2:
-        return None  # Named twice, or a count in more bytes than it needs.
+        return None  # a duplicate partition, or a count with a non-minimal encoding
     topic = bytes(frame[topic_at:partitions_at])
     return FetchShape(frame, session_at, partitions_at + 1 + _INDEX_AND_EPOCH, topic, request)

@@ -1,8 +1,8 @@
-"""Cut a byte stream into frames (i32 length, then that many bytes) with one buffer and no copy of a whole frame.
+"""Splits a byte stream into length-prefixed frames, using one buffer and without copying complete frames.
 
-Sans I/O: the connection receives into `space()`, says how much came, and takes frames until there are none.
-Memory is bounded by what the peer really sent: a length word alone reserves nothing, the buffer at most doubles. Who
-must share memory with others looks at `wanted_bytes` before `space()`, and does not call it when there is no room.
+This module does no I/O: the connection receives into `space()`, calls `received`, and then takes frames until there are
+none. Memory is bounded by what the peer has actually sent: a length prefix reserves nothing, and the buffer at most
+doubles. To enforce a shared memory limit, check `wanted_bytes` before calling `space()`.
 """
 
 import mmap
@@ -12,12 +12,12 @@ from tierd.wire.errors import FrameTooLarge
 
 LENGTH_BYTES: Final = 4
 FIRST_BYTES: Final = 4 * 1024
-"""Capacity of a new or idle connection: thousands of idle ones must cost little."""
+"""The capacity of a new or idle connection. It is small so that thousands of idle connections are cheap."""
 STEADY_BYTES: Final = 256 * 1024
-"""A connection that fills its buffer grows to this, whatever the size of its frames: fewer receive calls, and one
-send for the answers of several batches of 64 KiB. Measured there: a fifth less CPU than with 64 KiB of buffer."""
-_CALM_FRAMES: Final = 32
-"""After so many frames that fit in STEADY_BYTES a larger buffer is given back."""
+"""A connection that fills its buffer grows to this size, even for small frames. That saves receive calls and lets one
+send answer several 64 KiB batches, which measured a fifth less CPU than a 64 KiB buffer."""
+_SHRINK_AFTER_FRAMES: Final = 32
+"""A larger buffer is released after this many consecutive frames that fit in STEADY_CAPACITY_BYTES."""
 
 
 class FrameBuffer:
@@ -26,64 +26,64 @@ class FrameBuffer:
     def __init__(self, max_frame_bytes: int) -> None:
         self._max = max_frame_bytes
         self._view = memoryview(b"")
-        self._pages: mmap.mmap | None = None  # what a view above STEADY_BYTES looks at
-        self._start = 0  # first byte that no frame has taken
+        self._pages: mmap.mmap | None = None  # backs the view above STEADY_CAPACITY_BYTES
+        self._start = 0  # the first byte that is not part of a returned frame
         self._stop = 0  # after the last byte received
         self.wanted_bytes = FIRST_BYTES
-        """Capacity that the next `space()` will have, if that is more than it has now."""
+        """The capacity that the next `space()` grows to, if it exceeds the current one."""
         self.needed_bytes = 0
-        """Size, with its length word, of the frame that does not fit into the capacity; 0 when there is none."""
-        self._calm = 0
+        """The size, including its prefix, of a frame that does not fit in the buffer. 0 if there is none."""
+        self._small_frames = 0
 
     @property
     def capacity_bytes(self) -> int:
-        """Memory held now; what a limit on buffered bytes counts."""
+        """The memory currently held, which counts against the request memory limit."""
         return len(self._view)
 
     @property
     def pending_bytes(self) -> int:
-        """Bytes received that no frame has taken."""
+        """The bytes received but not yet returned as a frame."""
         return self._stop - self._start
 
     @property
     def begun(self) -> bool:
-        """Whether a frame is being received and none was taken since the last `space()`."""
+        """Whether a frame is partly received and none has been returned since the last `space()`."""
         return self._start == 0 < self._stop
 
     def space(self) -> memoryview:
-        """Room to receive into, never empty. Frames given out before are no longer valid."""
+        """Return a non-empty buffer to receive into. This invalidates all frames returned earlier."""
         if self._start == self._stop:
             self._start = self._stop = 0
-            if self._calm >= _CALM_FRAMES and len(self._view) > STEADY_BYTES:
-                self._calm = 0
+            if self._small_frames >= _SHRINK_AFTER_FRAMES and len(self._view) > STEADY_BYTES:
+                self._small_frames = 0
                 self.wanted_bytes = STEADY_BYTES
-                self._drop()
+                self._release()
         if len(self._view) < self.wanted_bytes or self._stop == len(self._view):
-            self._make_room()
+            self._compact_or_grow()
         return self._view[self._stop :]
 
     def received(self, size_bytes: int) -> None:
-        """*size_bytes* came into the last `space()`."""
+        """Record that *size_bytes* were received into the last `space()`."""
         self._stop += size_bytes
         if self._stop == len(self._view) and self.wanted_bytes < STEADY_BYTES:
             self.wanted_bytes = min(2 * len(self._view), STEADY_BYTES)
 
     def allow(self, max_frame_bytes: int) -> None:
-        """From here on frames may be as large as this."""
+        """Change the maximum frame size."""
         self._max = max_frame_bytes
 
     def stay(self) -> None:
-        """Do not grow for speed alone."""
+        """Cancel growth that would only improve throughput."""
         self.wanted_bytes = len(self._view)
 
     def take_whole(self) -> None:
-        """Let the next `space()` hold the whole frame that is being received."""
+        """Make the next `space()` large enough for the whole frame that is being received."""
         self.wanted_bytes = max(self.needed_bytes, len(self._view))
 
     def next_frame(self) -> memoryview | None:
-        """A writable view of the next whole frame, without its length word, or None when more must be received.
+        """Return a writable view of the next complete frame without its length prefix, or None if there is none yet.
 
-        Valid until the next `space()`. Raises FrameTooLarge as soon as the length word is there.
+        The view is valid until the next `space()`. Raise FrameTooLarge as soon as an invalid prefix has been received.
         """
         body = self._start + LENGTH_BYTES
         if body > self._stop:
@@ -93,45 +93,46 @@ class FrameBuffer:
             raise FrameTooLarge(size, self._max)
         stop = body + size
         if stop > self._stop:
-            self._ask(LENGTH_BYTES + size)
+            self._plan_growth(LENGTH_BYTES + size)
             return None
         self._start = stop
-        self._calm = self._calm + 1 if size < STEADY_BYTES else 0
+        self._small_frames = self._small_frames + 1 if size < STEADY_BYTES else 0
         return self._view[body:stop]
 
     def release_idle(self) -> None:
-        """Give all memory back when nothing is pending; frames given out before live on by themselves."""
+        """Release the buffer if nothing is pending. Frames returned earlier remain valid."""
         if self._start == self._stop:
-            self._start = self._stop = self._calm = 0
+            self._start = self._stop = self._small_frames = 0
             self.wanted_bytes = FIRST_BYTES
             self.needed_bytes = 0
-            self._drop()
+            self._release()
 
     def discard(self) -> None:
-        """Forget what is pending and give all memory back; frames given out before live on by themselves."""
+        """Drop the pending bytes and release the buffer. Frames returned earlier remain valid."""
         self._start = self._stop
         self.release_idle()
 
     def shrink(self) -> None:
-        """Keep only what is pending; frames given out before live on by themselves."""
+        """Shrink the buffer to the pending bytes. Frames returned earlier remain valid."""
         self.release_idle()
         if self._start < self._stop:
-            self._move(max(self.pending_bytes, FIRST_BYTES))
+            self._reallocate(max(self.pending_bytes, FIRST_BYTES))
             self.wanted_bytes = len(self._view)
-            self._ask(self._announced())
+            self._plan_growth(self._pending_frame_bytes())
 
-    def _announced(self) -> int:
-        """Size, with its length word, of the frame that is pending; 0 while the word is not whole."""
+    def _pending_frame_bytes(self) -> int:
+        """Return the size of the pending frame including its prefix, or 0 if the prefix is incomplete."""
         body = self._start + LENGTH_BYTES
         return 0 if body > self._stop else LENGTH_BYTES + int.from_bytes(self._view[self._start : body], "big")
 
-    def _ask(self, needed: int) -> None:
-        """Double at most: the buffer follows what has come, not what was announced."""
+    def _plan_growth(self, needed: int) -> None:
+        """Plan to grow, at most to twice the size, so that memory follows the bytes received and not those
+        announced."""
         if needed > len(self._view):
             self.needed_bytes = needed
             self.wanted_bytes = min(needed, 2 * len(self._view))
 
-    def _make_room(self) -> None:
+    def _compact_or_grow(self) -> None:
         length = self._stop - self._start
         if length < len(self._view) and len(self._view) >= self.wanted_bytes:
             # Regions may overlap; a memoryview assignment of overlapping bytes moves them correctly.
@@ -139,12 +140,12 @@ class FrameBuffer:
             self._start, self._stop = 0, length
             return
         size = max(self.wanted_bytes, length + FIRST_BYTES)
-        if self._pages is None or self._start or not self._stretch(size):
-            self._move(size)
+        if self._pages is None or self._start or not self._grow_in_place(size):
+            self._reallocate(size)
 
-    def _move(self, size: int) -> None:
+    def _reallocate(self, size: int) -> None:
         pending = self._view[self._start : self._stop]
-        # Above STEADY_BYTES pages come from the kernel: empty ones take no memory, and they grow without a copy.
+        # Large buffers use anonymous mappings: untouched pages take no memory, and they can grow without a copy.
         pages = mmap.mmap(-1, size, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS) if size > STEADY_BYTES else None
         grown = memoryview(bytearray(size) if pages is None else pages)
         grown[: len(pending)] = pending
@@ -152,8 +153,8 @@ class FrameBuffer:
         self._start, self._stop = 0, len(pending)
         self.needed_bytes = 0
 
-    def _stretch(self, size: int) -> bool:
-        """Grow in place; False when a frame given out before is still looked at."""
+    def _grow_in_place(self, size: int) -> bool:
+        """Grow the mapping in place. Return False if a frame returned earlier still references it."""
         assert self._pages is not None
         self._view.release()
         try:
@@ -165,6 +166,6 @@ class FrameBuffer:
         self.needed_bytes = 0
         return True
 
-    def _drop(self) -> None:
+    def _release(self) -> None:
         self._view = memoryview(b"")
         self._pages = None

@@ -1,8 +1,7 @@
-"""Kafka's primitive types on a memoryview: readers give (value, position after it), writers give bytes.
+"""Kafka's primitive types. Readers take a memoryview and return (value, next position); writers return bytes.
 
-Readers may raise struct.error, IndexError or UnicodeDecodeError when the frame is cut or nonsense; each decoder that
-uses them turns those into BadFrame at one place. Slices past the end are caught here, since Python shortens them in
-silence.
+Readers may raise struct.error, IndexError or UnicodeDecodeError for a truncated or invalid frame. Each decoder converts
+those to BadFrame in one place. Slices past the end are checked here, because Python truncates them silently.
 """
 
 import struct
@@ -14,16 +13,16 @@ I16: Final = struct.Struct(">h")
 I32: Final = struct.Struct(">i")
 
 TopicKey = str | bytes
-"""How a message names a topic: by its name, or by the 16 bytes of its id."""
+"""A topic's name, or the 16 bytes of its id."""
 MOST_TAGS: Final = 32
-"""In one section: Kafka has a handful. Each is work on the loop, and whoever sends them need not be known yet."""
+"""The limit on tagged fields per section. Kafka defines few; each costs event loop time, even before authentication."""
 _ID_BYTES: Final = 16
 _VARINT_BITS: Final = 35  # five bytes carry a 32-bit number
 _SMALL: Final = tuple(bytes([n]) if n < 0x80 else bytes([n & 0x7F | 0x80, n >> 7]) for n in range(0x100))
 
 
 def read_uvarint(frame: memoryview, position: int) -> tuple[int, int]:
-    """An unsigned varint of at most five bytes."""
+    """Read an unsigned varint of at most five bytes."""
     byte = frame[position]
     if byte < 0x80:
         return byte, position + 1
@@ -40,7 +39,7 @@ def read_uvarint(frame: memoryview, position: int) -> tuple[int, int]:
 
 
 def read_string(frame: memoryview, position: int) -> tuple[str | None, int]:
-    """A legacy nullable string: i16 length, bytes."""
+    """Read a legacy nullable string: an i16 length, then the bytes."""
     (length,) = I16.unpack_from(frame, position)
     position += 2
     if length < 0:
@@ -52,9 +51,9 @@ def read_string(frame: memoryview, position: int) -> tuple[str | None, int]:
 
 
 def read_compact_string(frame: memoryview, position: int) -> tuple[str | None, int]:
-    """A compact nullable string: uvarint length + 1, bytes."""
+    """Read a compact nullable string: a uvarint of length + 1, then the bytes."""
     length = frame[position]
-    if length < 0x80:  # here and below: one byte nearly always, and a call costs more than the test
+    if length < 0x80:  # inlined here and below, because the varint is almost always one byte
         position += 1
     else:
         length, position = read_uvarint(frame, position)
@@ -67,28 +66,26 @@ def read_compact_string(frame: memoryview, position: int) -> tuple[str | None, i
 
 
 def named(value: str | None, what: str) -> str:
-    """*value*, which must not be null."""
     if value is None:
         raise BadFrame(f"{what} is null")
     return value
 
 
 def read_compact_topic(frame: memoryview, position: int) -> tuple[TopicKey, int]:
-    """A topic's name, which must not be null."""
+    """Read a topic name, which must not be null."""
     name, position = read_compact_string(frame, position)
     return named(name, "topic name"), position
 
 
 def read_topic_id(frame: memoryview, position: int) -> tuple[TopicKey, int]:
-    """A topic's id."""
     stop = position + _ID_BYTES
     if stop > len(frame):
-        raise BadFrame(f"byte {position}: a topic id, only {len(frame) - position} bytes left")
+        raise BadFrame(f"byte {position}: expected a topic id, only {len(frame) - position} bytes left")
     return bytes(frame[position:stop]), stop
 
 
 def read_count(frame: memoryview, position: int) -> tuple[int, int]:
-    """The length of a legacy array that must not be null."""
+    """Read the length of a legacy array that must not be null."""
     (count,) = I32.unpack_from(frame, position)
     if count < 0:
         raise BadFrame(f"byte {position}: array of {count} elements")
@@ -96,7 +93,7 @@ def read_count(frame: memoryview, position: int) -> tuple[int, int]:
 
 
 def read_compact_count(frame: memoryview, position: int) -> tuple[int, int]:
-    """The length of a compact array that must not be null."""
+    """Read the length of a compact array that must not be null."""
     count = frame[position]
     if count >= 0x80:
         count, position = read_uvarint(frame, position)
@@ -107,7 +104,7 @@ def read_compact_count(frame: memoryview, position: int) -> tuple[int, int]:
 
 
 def skip_tags(frame: memoryview, position: int) -> int:
-    """The position after a tagged-field section; tags that tierd does not know are allowed by the protocol."""
+    """Return the position after a tagged field section. The protocol allows unknown tags."""
     if frame[position] == 0:
         return position + 1
     count, position = read_uvarint(frame, position)
@@ -116,39 +113,38 @@ def skip_tags(frame: memoryview, position: int) -> int:
         size, position = read_uvarint(frame, position)
         position += size
         if position > len(frame):
-            raise BadFrame(f"tagged field ends at byte {position}, after the frame's {len(frame)}")
+            raise BadFrame(f"tagged field ends at byte {position}, beyond the frame of {len(frame)} bytes")
     return position
 
 
 def tags(count: int) -> int:
-    """*count* of tagged fields, which must not be too many."""
     if count > MOST_TAGS:
-        raise BadFrame(f"{count} tagged fields in one place, {MOST_TAGS} are taken")
+        raise BadFrame(f"{count} tagged fields in one section, the limit is {MOST_TAGS}")
     return count
 
 
 def rows_left(left: int, count: int) -> int:
-    """Of the rows that one request may have, what is left after *count* more and what they stand under."""
+    """Subtract one topic and its *count* partitions from the request's row budget *left*, and return the rest."""
     left -= count + 1
     if left < 0:
-        raise BadFrame("more rows than are served in one request")
+        raise BadFrame("too many topics and partitions in one request")
     return left
 
 
 def at_end(frame: memoryview, position: int) -> None:
-    """Refuse bytes that no field claimed: the peer and we do not speak of the same message."""
+    """Reject trailing bytes, which mean that the client encoded a different schema."""
     if position != len(frame):
         raise BadFrame(f"{len(frame) - position} bytes left after the last field")
 
 
 def uvarint(value: int) -> bytes:
-    """The bytes of a varint; ValueError when negative."""
+    """Encode an unsigned varint. Raise ValueError if *value* is negative."""
     if 0 <= value < 0x100:
         return _SMALL[value]
-    if 0x4000 <= value < 0x200000:  # the records of most fetches
+    if 0x4000 <= value < 0x200000:  # the records length of most fetches
         return bytes((value & 0x7F | 0x80, value >> 7 & 0x7F | 0x80, value >> 14))
     if value < 0:
-        raise ValueError(f"unsigned varint of {value}")
+        raise ValueError(f"cannot encode {value} as an unsigned varint")
     out = bytearray()
     while value >= 0x80:
         out.append(value & 0x7F | 0x80)
@@ -158,7 +154,7 @@ def uvarint(value: int) -> bytes:
 
 
 def string(text: str | None) -> bytes:
-    """A legacy nullable string."""
+    """Encode a legacy nullable string."""
     if text is None:
         return b"\xff\xff"
     raw = text.encode()
@@ -166,7 +162,7 @@ def string(text: str | None) -> bytes:
 
 
 def compact_string(text: str | None) -> bytes:
-    """A compact nullable string."""
+    """Encode a compact nullable string."""
     if text is None:
         return b"\0"
     raw = text.encode()
@@ -174,11 +170,11 @@ def compact_string(text: str | None) -> bytes:
 
 
 def compact_topic(topic: TopicKey) -> bytes:
-    """A topic's name, or its id."""
+    """Encode a topic's name or id."""
     return topic if isinstance(topic, bytes) else compact_string(topic)
 
 
 def as_name(topic: TopicKey) -> str:
-    """*topic*, which is a name because the message has no ids."""
+    """Narrow *topic* to a name, in a message version that has no topic ids."""
     assert isinstance(topic, str)
     return topic

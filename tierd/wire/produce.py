@@ -1,7 +1,7 @@
-"""Produce, versions 0-13, by hand: records stay where the socket put them.
+"""A hand-written codec for Produce v0-v13. Records are not copied out of the receive buffer.
 
-Versions 0-2 decode so that they can be refused; in 13 topics go by id. The bytes are compared with kio's and
-with recorded frames in tests/wire.
+Versions 0-2 are decoded only so that they can be rejected. Version 13 identifies topics by id. tests/wire compares the
+bytes with kio's and with recorded frames.
 """
 
 import struct
@@ -40,16 +40,16 @@ _PARTITION: Final = struct.Struct(">ihqqq")  # index, error, base offset, log ap
 _PARTITION_V2: Final = struct.Struct(">ihqq")
 _PARTITION_V0: Final = struct.Struct(">ihq")
 _NO_ERRORS_LEGACY: Final = b"\0\0\0\0\xff\xff"  # no record errors, null message
-_NO_ERRORS_COMPACT: Final = b"\1\0\0"  # the same, no tags
+_NO_ERRORS_COMPACT: Final = b"\1\0\0"  # the same, plus empty tagged fields
 _TOPIC_IDS_FROM: Final = API[ApiKey.PRODUCE].topic_ids_from
 _NO_NAMES: Final[Mapping[bytes, str]] = {}
-_Keyed = list[tuple[TopicKey, list[tuple[int, memoryview | None]]]]
+_TopicRows = list[tuple[TopicKey, list[tuple[int, memoryview | None]]]]
 MOST_ROWS: Final = 20_000
-"""Topics and partitions in one request; more than Java's producer gets into its largest by default."""
+"""The limit on topics plus partitions per request. The Java producer stays below it with its default request size."""
 
 
 class ProduceRequest(NamedTuple):
-    """One request. Tuples instead of dataclasses: made per request on the hot path."""
+    """A decoded request. These types are tuples instead of dataclasses because they are created on the hot path."""
 
     transactional_id: str | None
     acks: int
@@ -57,20 +57,20 @@ class ProduceRequest(NamedTuple):
     topics: list[tuple[str, list[tuple[int, memoryview | None]]]]
     """(topic, [(partition, records)]); records is a writable view into the frame, None when null."""
     ids: dict[str, bytes] | None = None
-    """By name, in a version whose topics go by id."""
+    """The topic ids by name, in versions that identify topics by id."""
     unknown: Sequence[tuple[bytes, list[int]]] = ()
-    """(topic id, partitions) that nobody knows a name for."""
+    """(topic id, partitions) for each unknown topic id."""
 
 
 class RecordError(NamedTuple):
-    """What is wrong with one record of a refused batch."""
+    """The error of one record in a rejected batch."""
 
     batch_index: int
     message: str | None
 
 
 class PartitionProduced(NamedTuple):
-    """The answer for one partition; None offsets and times become -1."""
+    """The response for one partition. Offsets and times that are None are encoded as -1."""
 
     partition: int
     error: int = 0
@@ -82,18 +82,18 @@ class PartitionProduced(NamedTuple):
 
 
 def repeats(request: ProduceRequest) -> bool:
-    """Whether a partition is named twice. Kafka then keeps the last batch and drops the others without a word."""
+    """Return whether a partition occurs twice. Kafka then keeps the last batch and silently drops the others."""
     topics = request.topics
     if len(topics) == 1 and len(topics[0][1]) == 1:
         return False
-    named_once = {(name, index) for name, rows in topics for index, _ in rows}
-    return len(named_once) < sum(len(rows) for _, rows in topics)
+    distinct = {(name, index) for name, rows in topics for index, _ in rows}
+    return len(distinct) < sum(len(rows) for _, rows in topics)
 
 
 def decode_produce(
     frame: memoryview, position: int, version: int, names: Mapping[bytes, str] = _NO_NAMES
 ) -> ProduceRequest:
-    """Decode the body that begins at *position*; *names* are those of the topics, by id. Raises BadFrame."""
+    """Decode the request body that starts at *position*. *names* maps topic ids to names. Raise BadFrame."""
     try:
         if version >= _FLEXIBLE:
             return _decode_flexible(frame, position, names if version >= _TOPIC_IDS_FROM else None)
@@ -121,7 +121,7 @@ def _decode_legacy(frame: memoryview, position: int, version: int) -> ProduceReq
             if size < 0:
                 partitions.append((index, None))
                 continue
-            partitions.append((index, _records(frame, position, size)))
+            partitions.append((index, _slice_records(frame, position, size)))
             position += size
         topics.append((named(name, "topic name"), partitions))
     at_end(frame, position)
@@ -134,7 +134,7 @@ def _decode_flexible(frame: memoryview, position: int, names: Mapping[bytes, str
     transactional_id, position = read_compact_string(frame, position)
     acks, timeout_ms = _ACKS_TIMEOUT.unpack_from(frame, position)
     topic_count, position = read_compact_count(frame, position + _ACKS_TIMEOUT.size)
-    topics: _Keyed = []
+    topics: _TopicRows = []
     left = MOST_ROWS
     for _ in range(topic_count):
         topic, position = read_topic(frame, position)
@@ -149,7 +149,7 @@ def _decode_flexible(frame: memoryview, position: int, names: Mapping[bytes, str
                 stop = position + size - 1
                 records = frame[position:stop]
                 position = stop
-            # Slices are short in silence, but then this byte is not there.
+            # If the slice above was truncated, reading this byte raises IndexError.
             position = position + 1 if frame[position] == 0 else skip_tags(frame, position)
             partitions.append((index, records))
         position = skip_tags(frame, position)
@@ -157,11 +157,11 @@ def _decode_flexible(frame: memoryview, position: int, names: Mapping[bytes, str
     at_end(frame, skip_tags(frame, position))
     if names is None:
         return ProduceRequest(transactional_id, acks, timeout_ms, topics)  # type: ignore[arg-type]
-    return _named(ProduceRequest(transactional_id, acks, timeout_ms, []), topics, names)
+    return _resolve_topic_ids(ProduceRequest(transactional_id, acks, timeout_ms, []), topics, names)
 
 
-def _named(request: ProduceRequest, topics: _Keyed, names: Mapping[bytes, str]) -> ProduceRequest:
-    """*request* for *topics* by id, with the names that they have here."""
+def _resolve_topic_ids(request: ProduceRequest, topics: _TopicRows, names: Mapping[bytes, str]) -> ProduceRequest:
+    """Add *topics*, which are keyed by id, to *request* under their names."""
     ids: dict[str, bytes] = {}
     unknown = []
     for topic_id, rows in topics:
@@ -178,15 +178,15 @@ def _named(request: ProduceRequest, topics: _Keyed, names: Mapping[bytes, str]) 
 def keyed(
     request: ProduceRequest, topics: Sequence[tuple[str, list[PartitionProduced]]]
 ) -> Sequence[tuple[TopicKey, list[PartitionProduced]]]:
-    """The answers to a *request* by id, with those for ids that are unknown."""
+    """Key the responses to *request* by topic id, and add UNKNOWN_TOPIC_ID errors for the unknown ids."""
     assert request.ids is not None
-    found: list[tuple[TopicKey, list[PartitionProduced]]] = [(request.ids[name], rows) for name, rows in topics]
+    responses: list[tuple[TopicKey, list[PartitionProduced]]] = [(request.ids[name], rows) for name, rows in topics]
     for topic_id, indexes in request.unknown:
-        found.append((topic_id, [PartitionProduced(index, ErrorCode.UNKNOWN_TOPIC_ID) for index in indexes]))
-    return found
+        responses.append((topic_id, [PartitionProduced(index, ErrorCode.UNKNOWN_TOPIC_ID) for index in indexes]))
+    return responses
 
 
-def _records(frame: memoryview, position: int, size: int) -> memoryview:
+def _slice_records(frame: memoryview, position: int, size: int) -> memoryview:
     records = frame[position : position + size]
     if len(records) != size:
         raise BadFrame(f"byte {position}: {size} bytes of records, only {len(records)} left")
@@ -199,7 +199,7 @@ def encode_produce_response(
     topics: Sequence[tuple[TopicKey, Sequence[PartitionProduced]]],
     throttle_ms: int = 0,
 ) -> bytes:
-    """The whole frame, length word included."""
+    """Return the complete frame, including its length prefix."""
     out = bytearray(LENGTH_BYTES) + response_header(_KEY, version, correlation_id)
     if version >= _FLEXIBLE:
         out += uvarint(len(topics) + 1)
@@ -221,8 +221,8 @@ def encode_produce_response(
     return bytes(out)
 
 
-def _encode_flexible(done: PartitionProduced) -> bytes:
-    index, error, base, time_ms, start, errors, message = done
+def _encode_flexible(result: PartitionProduced) -> bytes:
+    index, error, base, time_ms, start, errors, message = result
     fixed = _PARTITION.pack(
         index, error, -1 if base is None else base, -1 if time_ms is None else time_ms, -1 if start is None else start
     )
@@ -232,8 +232,8 @@ def _encode_flexible(done: PartitionProduced) -> bytes:
     return fixed + uvarint(len(errors) + 1) + rows + compact_string(message) + b"\0"
 
 
-def _encode_legacy(done: PartitionProduced, version: int) -> bytes:
-    index, error, base, time_ms, start, errors, message = done
+def _encode_legacy(result: PartitionProduced, version: int) -> bytes:
+    index, error, base, time_ms, start, errors, message = result
     base, time_ms, start = (-1 if value is None else value for value in (base, time_ms, start))
     if version < 2:
         return _PARTITION_V0.pack(index, error, base)

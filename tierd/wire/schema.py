@@ -1,8 +1,8 @@
-"""Decode a message by walking its kio class, with every length checked before anything is allocated for it.
+"""Decodes a request from the definition of its kio class, checking every length before allocating memory for it.
 
-kio 0.6's own decoder is native and reserves memory for as many array elements as the frame claims: eleven bytes of a
-Metadata request end the process (memory allocation of 34359738352 bytes failed). So kio gives the message classes and
-writes answers, and requests are read here. tests/wire compares the two on every recorded frame.
+kio 0.6's native decoder allocates as many array elements as a frame claims, so an 11-byte Metadata request can abort
+the process with a failed allocation of 32 GiB. kio therefore only provides the classes and encodes responses.
+tests/wire compares both decoders on every recorded frame.
 """
 
 import dataclasses
@@ -20,14 +20,14 @@ from tierd.wire.errors import BadFrame
 from tierd.wire.primitives import I16, I32, read_compact_string, read_string, read_uvarint, tags
 
 MAX_ELEMENTS: Final = 100_000
-"""Array elements in one request. A byte on the wire may become a hundred in memory; Kafka has no such limit."""
+"""The limit on array elements per request. Kafka has none, but a byte on the wire may take a hundred in memory."""
 
-_LONGEST: Final = datetime.timedelta(days=999_999_998)
+_MAX_DURATION: Final = datetime.timedelta(days=999_999_998)
 _UUID_BYTES: Final = 16
 
 
 class Input:
-    """A body being read. Not shared, not kept."""
+    """The read position and remaining element budget of one request body."""
 
     __slots__ = ("elements", "frame", "position")
 
@@ -47,20 +47,20 @@ class Input:
         return int(I32.unpack(self.take(I32.size))[0])
 
     def string(self) -> str:
-        """With an i16 length; null is empty."""
+        """Read a string with an i16 length. Null becomes ""."""
         value, self.position = read_string(self.frame, self.position)
         return value or ""
 
     def take(self, size: int) -> memoryview:
         start, self.position = self.position, self.position + size
         if self.position > len(self.frame):
-            raise BadFrame(f"byte {start}: {size} bytes announced, {len(self.frame) - start} left")
+            raise BadFrame(f"byte {start}: expected {size} bytes, only {len(self.frame) - start} left")
         return self.frame[start : self.position]
 
     def count(self, count: int) -> int:
-        """Check an array length; -1 is null."""
+        """Validate an array length, where -1 means null, and charge it to the element budget."""
         if not -1 <= count <= len(self.frame) - self.position:
-            raise BadFrame(f"byte {self.position}: array of {count} elements, {len(self.frame)} bytes in all")
+            raise BadFrame(f"byte {self.position}: array of {count} elements in a frame of {len(self.frame)} bytes")
         self.elements -= max(count, 0)
         if self.elements < 0:
             raise BadFrame(f"more than {MAX_ELEMENTS} array elements")
@@ -70,7 +70,7 @@ class Input:
 Reader = Callable[[Input], Any]
 
 
-def _fixed(form: str) -> Reader:
+def _fixed_reader(form: str) -> Reader:
     code = struct.Struct(form)
 
     def read(source: Input) -> Any:
@@ -81,13 +81,13 @@ def _fixed(form: str) -> Reader:
     return read
 
 
-_I16: Final = _fixed(">h")
-_I32: Final = _fixed(">i")
-_I64: Final = _fixed(">q")
+_I16: Final = _fixed_reader(">h")
+_I32: Final = _fixed_reader(">i")
+_I64: Final = _fixed_reader(">q")
 
 
 def _read_uuid(source: Input) -> uuid.UUID | None:
-    """The zero id is how the protocol says "none"."""
+    """The zero id means null."""
     value = uuid.UUID(bytes=bytes(source.take(_UUID_BYTES)))
     return value if value.int else None
 
@@ -97,13 +97,13 @@ def _read_error(source: Input) -> KioErrorCode:
     try:
         return KioErrorCode(code)
     except ValueError as error:
-        raise BadFrame(f"error code {code}") from error
+        raise BadFrame(f"unknown error code {code}") from error
 
 
 def _read_i64_timedelta(source: Input) -> datetime.timedelta:
-    """Milliseconds; what a timedelta cannot hold (two million years) is cut to what it can."""
+    """Read milliseconds, clamped to the range of a timedelta (about two million years)."""
     value = _I64(source)
-    limit = int(_LONGEST.total_seconds()) * 1000
+    limit = int(_MAX_DURATION.total_seconds()) * 1000
     return datetime.timedelta(milliseconds=max(-limit, min(limit, value)))
 
 
@@ -119,12 +119,12 @@ def _read_datetime(source: Input) -> datetime.datetime | None:
 
 _PRIMITIVES: Final[dict[str, Reader]] = {
     "bool": lambda source: source.take(1)[0] != 0,
-    "int8": _fixed(">b"),
+    "int8": _fixed_reader(">b"),
     "int16": _I16,
     "int32": _I32,
     "int64": _I64,
-    "uint16": _fixed(">H"),
-    "float64": _fixed(">d"),
+    "uint16": _fixed_reader(">H"),
+    "float64": _fixed_reader(">d"),
     "error_code": _read_error,
     "timedelta_i32": lambda source: datetime.timedelta(milliseconds=_I32(source)),
     "timedelta_i64": _read_i64_timedelta,
@@ -164,7 +164,7 @@ _SIZED: Final[dict[tuple[str, bool], Reader]] = {
 
 
 class Shape(NamedTuple):
-    """What a field of a kio class holds."""
+    """The type of one field of a kio class."""
 
     name: str
     kafka_type: str | None
@@ -174,24 +174,24 @@ class Shape(NamedTuple):
     nullable: bool
     tag: int | None
     default: Any
-    """dataclasses.MISSING when there is none."""
+    """`dataclasses.MISSING` if the field has no default."""
 
 
-_shapes: Final[dict[type[Any], tuple[Shape, ...]]] = {}
+_field_specs: Final[dict[type[Any], tuple[Shape, ...]]] = {}
 _readers: Final[dict[type[Any], Reader]] = {}
 
 
 def shapes(entity: type[Any]) -> tuple[Shape, ...]:
-    """The fields of a kio class, in wire order."""
-    known = _shapes.get(entity)
-    if known is None:
+    """Return the fields of a kio class in wire order."""
+    specs = _field_specs.get(entity)
+    if specs is None:
         hints = typing.get_type_hints(entity)
-        known = tuple(_shape(field, hints[field.name]) for field in dataclasses.fields(entity))
-        _shapes[entity] = known
-    return known
+        specs = tuple(_create_field_spec(field, hints[field.name]) for field in dataclasses.fields(entity))
+        _field_specs[entity] = specs
+    return specs
 
 
-def _shape(field: "dataclasses.Field[Any]", hint: Any) -> Shape:
+def _create_field_spec(field: "dataclasses.Field[Any]", hint: Any) -> Shape:
     nullable = False
     if typing.get_origin(hint) in (types.UnionType, typing.Union):
         nullable = True
@@ -214,19 +214,17 @@ def _shape(field: "dataclasses.Field[Any]", hint: Any) -> Shape:
 
 
 def reader(entity: type[Any]) -> Reader:
-    """A function that reads one *entity*; raises BadFrame and the errors of `primitives`."""
-    known = _readers.get(entity)
-    if known is None:
-        known = _readers[entity] = _make_reader(entity)
-    return known
+    """Return a function that reads one *entity*. It raises BadFrame and the errors listed in `primitives`."""
+    read = _readers.get(entity)
+    if read is None:
+        read = _readers[entity] = _make_reader(entity)
+    return read
 
 
 def _make_reader(entity: type[Any]) -> Reader:
     flexible: bool = entity.__flexible__
-    plain = tuple((shape.name, _field_reader(shape, flexible)) for shape in shapes(entity) if shape.tag is None)
-    tagged = {
-        shape.tag: (shape.name, _field_reader(shape, flexible)) for shape in shapes(entity) if shape.tag is not None
-    }
+    plain = tuple((spec.name, _field_reader(spec, flexible)) for spec in shapes(entity) if spec.tag is None)
+    tagged = {spec.tag: (spec.name, _field_reader(spec, flexible)) for spec in shapes(entity) if spec.tag is not None}
 
     def read(source: Input) -> Any:
         values = {name: read_field(source) for name, read_field in plain}
@@ -251,44 +249,44 @@ def _read_tags(source: Input, tagged: dict[int, tuple[str, Reader]], values: dic
             raise BadFrame(f"tagged field {name} ends at byte {source.position} instead of {stop}")
 
 
-def _field_reader(shape: Shape, flexible: bool) -> Reader:
-    element = _element_reader(shape, flexible)
-    if not shape.array:
+def _field_reader(spec: Shape, flexible: bool) -> Reader:
+    element = _element_reader(spec, flexible)
+    if not spec.array:
         return element
 
     def read(source: Input) -> tuple[Any, ...] | None:
         count = source.count(source.uvarint() - 1 if flexible else _I32(source))
         if count < 0:
-            if not shape.nullable:
-                raise BadFrame(f"{shape.name} is null")
+            if not spec.nullable:
+                raise BadFrame(f"{spec.name} is null")
             return None
         return tuple([element(source) for _ in range(count)])
 
     return read
 
 
-def _element_reader(shape: Shape, flexible: bool) -> Reader:
-    if shape.entity is not None:
-        nested = reader(shape.entity)
-        return _nullable(nested) if shape.nullable and not shape.array and shape.tag is None else nested
-    kafka_type = shape.kafka_type or ""
+def _element_reader(spec: Shape, flexible: bool) -> Reader:
+    if spec.entity is not None:
+        nested = reader(spec.entity)
+        return _nullable_reader(nested) if spec.nullable and not spec.array and spec.tag is None else nested
+    kafka_type = spec.kafka_type or ""
     if kafka_type in _PRIMITIVES:
         return _PRIMITIVES[kafka_type]
     sized = _SIZED[kafka_type, flexible]
-    if shape.nullable and not shape.array:
+    if spec.nullable and not spec.array:
         return sized
 
     def read(source: Input) -> Any:
         value = sized(source)
         if value is None:
-            raise BadFrame(f"{shape.name} is null")
+            raise BadFrame(f"{spec.name} is null")
         return value
 
     return read
 
 
-def _nullable(nested: Reader) -> Reader:
-    """A struct that may be null begins with a byte: below 0 null, else present (KIP-893)."""
+def _nullable_reader(nested: Reader) -> Reader:
+    """Wrap the reader of a nullable struct, which starts with a byte that is negative for null (KIP-893)."""
 
     def read(source: Input) -> Any:
         return None if source.take(1)[0] >= 0x80 else nested(source)

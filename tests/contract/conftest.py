@@ -22,7 +22,7 @@ _FEATURES: dict[str, S3Features] = {}
 
 
 def s3_store(endpoint: str, key: str = weed.ACCESS_KEY, secret: str = weed.SECRET_KEY) -> S3Store:
-    """A store on a new bucket of its own."""
+    """Return a store for a new, empty bucket."""
     options = weed.options(endpoint, access_key_id=key, secret_access_key=secret)
     store = S3Store(f"contract-{next(_NUMBER)}", options, clock=SystemClock())
     store.client.create_bucket(Bucket=store.bucket)
@@ -46,16 +46,16 @@ SERVERS = [
 @pytest.fixture(params=["memory", "file", "moto", *SERVERS])
 def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[ObjectStore]:
     """An empty store. An S3 store has the features that the probe selected for its server."""
-    made: ObjectStore
+    backend: ObjectStore
     if request.param == "memory":
-        made = MemoryStore(FakeClock())
+        backend = MemoryStore(FakeClock())
     elif request.param == "file":
-        made = FileStore(tmp_path / "bucket", disk=PosixDisk(), clock=SystemClock())
+        backend = FileStore(tmp_path / "bucket", disk=PosixDisk(), clock=SystemClock())
     else:
         server = request.getfixturevalue("moto_endpoint" if request.param == "moto" else f"{request.param}_server")
-        made = s3_store(server if request.param == "moto" else server.endpoint)
+        backend = s3_store(server if request.param == "moto" else server.endpoint)
         if request.param not in _FEATURES:
-            probe(made, "probe/")
-        made.features = _FEATURES.setdefault(request.param, made.features)
-    yield made
-    made.close()
+            probe(backend, "probe/")
+        backend.features = _FEATURES.setdefault(request.param, backend.features)
+    yield backend
+    backend.close()

@@ -1,4 +1,4 @@
-"""One contract for every object store (`remote/store.py`)."""
+"""The `ObjectStore` contract, tested against every backend."""
 
 import random
 import threading
@@ -18,8 +18,8 @@ PART = 5 * 1024 * 1024
 RACERS = 8
 
 
-def put(store: ObjectStore, key: str, data: bytes, **wanted: object) -> ObjectInfo:
-    return store.put(key, data, crc32c=crc.crc32c(data), **wanted)  # type: ignore[arg-type]
+def put(store: ObjectStore, key: str, data: bytes, **options: object) -> ObjectInfo:
+    return store.put(key, data, crc32c=crc.crc32c(data), **options)  # type: ignore[arg-type]
 
 
 def keys_of(store: ObjectStore, prefix: str, start_after: str | None = None) -> list[str]:
@@ -27,7 +27,7 @@ def keys_of(store: ObjectStore, prefix: str, start_after: str | None = None) -> 
 
 
 def race(times: int, act: Callable[[int], object]) -> list[object]:
-    """What each racer gave; PreconditionFailed counts as None."""
+    """Run *act* in concurrent threads and return their results. PreconditionFailed becomes None."""
     results: list[object] = [None] * times
     gate = threading.Barrier(times)
 
@@ -61,12 +61,12 @@ class TestObjectStore:
         found, body = store.get_with_info("a/b")
         assert (body, found.etag, found.size) == (b"hello", info.etag, 5)
 
-    def test_all_buffers_are_taken(self, store: ObjectStore) -> None:
+    def test_put_accepts_any_buffer_type(self, store: ObjectStore) -> None:
         for key, data in (("x", bytearray(b"one")), ("y", memoryview(b"-two-")[1:4])):
             store.put(key, data, crc32c=crc.crc32c(data))
         assert (store.get("x"), store.get("y")) == (b"one", b"two")
 
-    def test_an_empty_object(self, store: ObjectStore) -> None:
+    def test_empty_object_round_trips(self, store: ObjectStore) -> None:
         put(store, "empty", b"")
         assert store.get("empty") == b""
         assert store.head("empty").size == 0
@@ -75,18 +75,20 @@ class TestObjectStore:
         ("start", "stop", "expected"),
         [(0, 1, b"0"), (3, 7, b"3456"), (5, None, b"56789"), (None, 4, b"0123"), (8, 100, b"89"), (None, None, None)],
     )
-    def test_ranges(self, store: ObjectStore, start: int | None, stop: int | None, expected: bytes | None) -> None:
+    def test_get_returns_the_requested_range(
+        self, store: ObjectStore, start: int | None, stop: int | None, expected: bytes | None
+    ) -> None:
         put(store, "r", b"0123456789")
         assert store.get("r", start, stop) == (expected or b"0123456789")
 
-    def test_pieces_are_the_range_in_order(self, store: ObjectStore) -> None:
+    def test_pieces_streams_the_range_in_order(self, store: ObjectStore) -> None:
         data = random.Random(1).randbytes(3 * PIECE_BYTES)
         old = put(store, "r", data)
         for start, stop in ((0, len(data)), (5, PIECE_BYTES + 6), (7, 9), (2 * PIECE_BYTES, len(data) + 5)):
             pieces = store.pieces("r", start, stop, list, if_match=old.etag)
             assert b"".join(pieces) == data[start:stop]
             assert all(0 < len(piece) <= PIECE_BYTES for piece in pieces)
-        assert store.get("r", 1, 3) == data[1:3], "the connection is good for the next request"
+        assert store.get("r", 1, 3) == data[1:3], "the connection is reusable"
         with pytest.raises(NotFound):
             store.pieces("nowhere", 0, 1, list)
         with pytest.raises(RequestRefused):
@@ -95,7 +97,7 @@ class TestObjectStore:
         with pytest.raises(PreconditionFailed):
             store.pieces("r", 0, 1, list, if_match=old.etag)
 
-    def test_who_uses_the_pieces_may_fail(self, store: ObjectStore) -> None:
+    def test_error_in_the_pieces_callback_propagates_without_retry(self, store: ObjectStore) -> None:
         put(store, "r", bytes(3 * PIECE_BYTES))
         began = []
 
@@ -108,15 +110,15 @@ class TestObjectStore:
         assert len(began) == 1
         assert store.get("r", 1, 3) == bytes(2)
 
-    def test_a_range_behind_the_end_is_refused(self, store: ObjectStore) -> None:
+    def test_range_beyond_the_end_is_refused(self, store: ObjectStore) -> None:
         put(store, "r", b"0123456789")
         with pytest.raises(RequestRefused):
             store.get("r", 10, 12)
 
-    def test_what_is_not_there(self, store: ObjectStore) -> None:
-        for look in (store.get, store.head, store.get_with_info):
+    def test_missing_object_raises_not_found(self, store: ObjectStore) -> None:
+        for read in (store.get, store.head, store.get_with_info):
             with pytest.raises(NotFound):
-                look("nowhere/at-all")
+                read("nowhere/at-all")
         put(store, "a/b", b"x")
         with pytest.raises(NotFound):
             store.get("a")
@@ -135,11 +137,11 @@ class TestObjectStore:
         assert store.get("once") == b"first"
 
     def test_compare_and_swap(self, store: ObjectStore) -> None:
-        one = put(store, "head", b"one")
-        two = put(store, "head", b"two", if_match=one.etag)
-        assert two.etag != one.etag
+        first = put(store, "head", b"one")
+        second = put(store, "head", b"two", if_match=first.etag)
+        assert second.etag != first.etag
         with pytest.raises(PreconditionFailed):
-            put(store, "head", b"three", if_match=one.etag)
+            put(store, "head", b"three", if_match=first.etag)
         assert store.get("head") == b"two"
 
     def test_compare_and_swap_of_a_missing_object(self, store: ObjectStore, request: pytest.FixtureRequest) -> None:
@@ -150,13 +152,13 @@ class TestObjectStore:
             with pytest.raises(PreconditionFailed):
                 put(store, "missing", b"x", if_match=etag)
 
-    def test_one_of_many_creators_wins(self, store: ObjectStore) -> None:
+    def test_exactly_one_concurrent_create_succeeds(self, store: ObjectStore) -> None:
         results = race(RACERS, lambda n: put(store, "claim", b"run %d" % n, if_none_match=True))
         winners = [number for number, result in enumerate(results) if result is not None]
         assert len(winners) == 1
         assert store.get("claim") == b"run %d" % winners[0]
 
-    def test_no_swap_is_lost(self, store: ObjectStore) -> None:
+    def test_concurrent_compare_and_swap_loses_no_update(self, store: ObjectStore) -> None:
         """Each racer writes distinct bytes. Ceph RGW answers 500 to the loser of a race, and a retry that finds its
         own bytes counts as a success."""
         put(store, "list", b"")
@@ -174,7 +176,7 @@ class TestObjectStore:
         race(RACERS, append)
         assert sorted(store.get("list")) == list(range(RACERS))
 
-    def test_reading_an_object_that_changed(self, store: ObjectStore) -> None:
+    def test_conditional_read_of_a_changed_object_fails(self, store: ObjectStore) -> None:
         old = put(store, "k", b"0123456789")
         assert store.get("k", 2, 4, if_match=old.etag) == b"23"
         put(store, "k", b"abcdefghijk")
@@ -188,7 +190,7 @@ class TestObjectStore:
             put(store, "k", b"other", if_match="")
         assert store.get("k") == b"0123456789"
 
-    def test_listing(self, store: ObjectStore) -> None:
+    def test_list_filters_by_prefix_and_start_after(self, store: ObjectStore) -> None:
         names = [f"p/t-x/0/{n:020d}-id.log" for n in (3, 1, 2)] + ["p/t-x/1/a", "p/other", "q"]
         for name in names:
             put(store, name, name.encode())
@@ -202,8 +204,8 @@ class TestObjectStore:
         head = store.head("p/other")
         assert (info.size, info.etag, info.modified_ms // 1000) == (head.size, head.etag, head.modified_ms // 1000)
 
-    def test_listing_more_than_a_page(self, store: ObjectStore) -> None:
-        if isinstance(store, S3Store):  # the servers' own pages have 1000
+    def test_list_and_delete_span_several_requests(self, store: ObjectStore) -> None:
+        if isinstance(store, S3Store):  # the default page size is 1000
             store.client.meta.events.register("provide-client-params.s3.ListObjectsV2", pages_of_50)
         names = [f"many/{n:05d}" for n in range(123)]
         for name in names:
@@ -211,11 +213,11 @@ class TestObjectStore:
         assert keys_of(store, "many/") == names
         assert not isinstance(store, S3Store) or store.requests["list_objects_v2"] >= 3
         assert keys_of(store, "many/", start_after="many/00020") == names[21:]
-        more_than_one_delete_takes = [*names, *(f"none/{n}" for n in range(1000))]
-        assert all(outcome.refused is None for outcome in store.delete(more_than_one_delete_takes))
+        over_one_batch = [*names, *(f"none/{n}" for n in range(1000))]
+        assert all(outcome.refused is None for outcome in store.delete(over_one_batch))
         assert keys_of(store, "many/") == []
 
-    def test_folders(self, store: ObjectStore) -> None:
+    def test_list_folders_returns_distinct_prefixes(self, store: ObjectStore) -> None:
         for name in ("p/a/1", "p/a/2", "p/b/c/d", "p/file", "p/a-b/3"):
             put(store, name, b"")
         assert sorted(store.list_folders("p/")) == ["p/a-b/", "p/a/", "p/b/"]
@@ -224,7 +226,7 @@ class TestObjectStore:
         store.delete(["p/b/c/d"])
         assert set(store.list_folders("p/")) - {"p/b/"} == {"p/a-b/", "p/a/"}  # SeaweedFS lists empty ones for a while
 
-    def test_delete_answers_for_each_key(self, store: ObjectStore) -> None:
+    def test_delete_returns_one_outcome_per_key(self, store: ObjectStore) -> None:
         put(store, "d/1", b"x")
         put(store, "d/2", b"x")
         keys = ["d/1", "d/none", "d/2"]
@@ -232,7 +234,7 @@ class TestObjectStore:
         assert keys_of(store, "d/") == []
         assert store.delete([]) == ()
 
-    def test_multipart(self, store: ObjectStore) -> None:
+    def test_multipart_upload_joins_parts_sent_in_any_order(self, store: ObjectStore) -> None:
         parts = [bytes([n]) * PART for n in (1, 2)] + [b"tail"]
         whole = b"".join(parts)
         upload = store.begin_upload("big", {"tierd-records": "7"}, part_bytes=PART)
@@ -252,7 +254,7 @@ class TestObjectStore:
         assert upload.complete().size == len(whole)
         assert list(store.list_uploads("big")) == []
 
-    def test_parts_from_several_threads(self, store: ObjectStore) -> None:
+    def test_parts_can_be_uploaded_concurrently(self, store: ObjectStore) -> None:
         parts = [bytes([n]) * PART for n in range(4)]
         upload = store.begin_upload("big", part_bytes=PART)
         race(4, lambda n: upload.put_part(n + 1, parts[n], crc32c=crc.crc32c(parts[n])))
@@ -266,7 +268,7 @@ class TestObjectStore:
         upload.complete()
         assert store.get("again") == b"short"
 
-    def test_abort(self, store: ObjectStore) -> None:
+    def test_aborted_upload_leaves_no_object(self, store: ObjectStore) -> None:
         upload = store.begin_upload("gone", part_bytes=PART)
         upload.put_part(1, b"x", crc32c=crc.crc32c(b"x"))
         upload.abort()
@@ -277,7 +279,7 @@ class TestObjectStore:
             store.head("gone")
         assert list(store.list_uploads("gone")) == []
 
-    def test_uploads_found_by_listing_can_be_dropped(self, store: ObjectStore) -> None:
+    def test_listed_uploads_can_be_aborted(self, store: ObjectStore) -> None:
         store.begin_upload("left/over", part_bytes=PART)
         for found in store.list_uploads("left/"):
             store.abort_upload(found.key, found.upload_id)
@@ -290,7 +292,7 @@ class TestObjectStore:
             upload.complete()
         upload.abort()
 
-    def test_overwriting_while_reading_gives_one_or_the_other(self, store: ObjectStore) -> None:
+    def test_read_during_overwrite_returns_one_complete_version(self, store: ObjectStore) -> None:
         bodies = [b"a" * 200_000, b"b" * 200_000]
         put(store, "k", bodies[0])
         seen: list[bytes] = []
@@ -305,13 +307,13 @@ class TestObjectStore:
         race(3, act)
         assert set(seen) <= set(bodies)
 
-    def test_odd_keys(self, store: ObjectStore) -> None:
+    def test_keys_with_special_characters(self, store: ObjectStore) -> None:
         for key in ("sp ace/ü-ö", "plus+and&amp", "per%20cent", "dots../x..y"):
             put(store, key, key.encode())
             assert store.get(key) == key.encode()
             assert keys_of(store, key[:5]) == [key]
 
-    def test_the_longest_topic_name(self, store: ObjectStore, request: pytest.FixtureRequest) -> None:
+    def test_longest_topic_name_can_be_stored(self, store: ObjectStore, request: pytest.FixtureRequest) -> None:
         is_limited = "weed" in request.node.name or "minio" in request.node.name  # to 255 characters between slashes
         longest = 232 if is_limited else 249
         keys = Keys("tier/")
@@ -322,7 +324,7 @@ class TestObjectStore:
         assert keys_of(store, keys.partition_folder(name.topic, name.topic_id, 3)) == [key]
         assert list(store.list_folders("tier/")) == [keys.topic_folder(name.topic, name.topic_id)]
 
-    def test_the_clock(self, store: ObjectStore) -> None:
+    def test_server_time_agrees_with_modification_times(self, store: ObjectStore) -> None:
         put(store, "k", b"")
         now_ms = store.now_ms()
         assert now_ms is not None

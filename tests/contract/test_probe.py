@@ -1,4 +1,4 @@
-"""What the probe finds on each store, and on servers that lack something."""
+"""The capability probe, against every backend and against servers that lack a feature."""
 
 from collections.abc import Callable
 from dataclasses import fields
@@ -21,19 +21,19 @@ MISSING = {
 }
 
 
-def test_all_that_tierd_needs_is_there(store: ObjectStore, request: pytest.FixtureRequest) -> None:
+def test_probe_reports_each_servers_features_and_cleans_up(store: ObjectStore, request: pytest.FixtureRequest) -> None:
     report = probe(store, "p/")
     missing = {field.name for field in fields(report) if not getattr(report, field.name)}
     assert missing == MISSING.get(request.node.callspec.params["store"], set())
     assert report.one_writer
     assert report.usable
-    assert len([what for what, there, _ in report.table() if not there]) == len(missing)
+    assert len([feature for feature, supported, _ in report.table() if not supported]) == len(missing)
     assert list(store.list("p/")) == []
     assert list(store.list_uploads("p/")) == []
 
 
-class Older(S3Store):
-    """A server without conditional writes, ranges under a condition, or checksums of parts."""
+class LimitedStore(S3Store):
+    """Simulates a server without conditional requests or without part checksums."""
 
     lacks: tuple[str, ...] = ()
 
@@ -45,19 +45,19 @@ class Older(S3Store):
         return super().call(key, method, **params)
 
 
-def older(endpoint: str, *lacks: str) -> Older:
+def limited_store(endpoint: str, *lacks: str) -> LimitedStore:
     options = S3Options(
         endpoint=endpoint, region="us-east-1", path_style=True, access_key_id="a", secret_access_key="s", timeout_ms=200
     )
-    made = Older("older", options, clock=SystemClock())
-    made.lacks = lacks
-    made.client.create_bucket(Bucket="older")
-    return made
+    store = LimitedStore("older", options, clock=SystemClock())
+    store.lacks = lacks
+    store.client.create_bucket(Bucket="older")
+    return store
 
 
 @pytest.mark.parametrize("lacks", ["conditions", "parts"])
-def test_what_a_server_lacks_is_found_and_worked_around(moto_endpoint: str, lacks: str) -> None:
-    store = older(moto_endpoint, lacks)
+def test_missing_feature_is_detected_and_worked_around(moto_endpoint: str, lacks: str) -> None:
+    store = limited_store(moto_endpoint, lacks)
     report = probe(store, "p/")
     assert report.one_writer == (lacks != "conditions")
     assert report.multipart
@@ -69,7 +69,7 @@ def test_what_a_server_lacks_is_found_and_worked_around(moto_endpoint: str, lack
 
 
 @pytest.mark.s3
-def test_wrong_credentials(weed_server: weed.Weed) -> None:
+def test_probe_raises_access_refused_for_wrong_credentials(weed_server: weed.Weed) -> None:
     name = weed_server.bucket("locked-bucket")
     options = S3Options(
         endpoint=weed_server.endpoint,
@@ -84,7 +84,7 @@ def test_wrong_credentials(weed_server: weed.Weed) -> None:
     store.close()
 
 
-def test_the_table_covers_every_finding() -> None:
+def test_report_table_has_a_row_for_every_feature() -> None:
     report = ProbeReport(**dict.fromkeys([field.name for field in fields(ProbeReport)], False))
     assert len(report.table()) == len(fields(ProbeReport))
     assert not report.usable

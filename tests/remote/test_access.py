@@ -1,4 +1,4 @@
-"""Access files: what they say comes back, and no cut one passes for a whole one."""
+"""Access files: round trip, exact format, and detection of truncation."""
 
 import pytest
 import zstandard
@@ -16,14 +16,14 @@ def lines(file: AccessFile) -> bytes:
     return zstandard.ZstdDecompressor().decompressobj().decompress(encode_access(file))
 
 
-def test_what_is_written_comes_back() -> None:
+def test_access_file_round_trips() -> None:
     assert parse_access(encode_access(FILE), "x") == FILE
-    nothing = AccessFile(taken_ms=1, enforced=False, users=0)
-    assert parse_access(encode_access(nothing), "x") == nothing
-    assert (nothing.is_empty, FILE.is_empty) == (True, False)
+    empty = AccessFile(taken_ms=1, enforced=False, users=0)
+    assert parse_access(encode_access(empty), "x") == empty
+    assert (empty.is_empty, FILE.is_empty) == (True, False)
 
 
-def test_its_bytes() -> None:
+def test_access_file_has_the_documented_format() -> None:
     assert lines(AccessFile(taken_ms=9, enforced=True, users=2, acls=ACLS[:1], quotas=QUOTAS)) == (
         b'{"version":1,"taken_ms":9,"enforced":true,"users":2}\n'
         b'{"acls":[[2,3,"topic 0","User:ada","*",3,3]]}\n'
@@ -32,10 +32,12 @@ def test_its_bytes() -> None:
     )
 
 
-def test_every_lost_line_is_found() -> None:
-    whole = lines(FILE).splitlines(keepends=True)
-    for gone in range(len(whole)):
+def test_missing_line_or_newer_version_is_detected() -> None:
+    all_lines = lines(FILE).splitlines(keepends=True)
+    for missing in range(len(all_lines)):
         with pytest.raises(CorruptFile, match="x: byte 0"):
-            parse_access(zstandard.ZstdCompressor().compress(b"".join(whole[:gone] + whole[gone + 1 :])), "x")
+            parse_access(
+                zstandard.ZstdCompressor().compress(b"".join(all_lines[:missing] + all_lines[missing + 1 :])), "x"
+            )
     with pytest.raises(NewerFormat):
         parse_access(zstandard.ZstdCompressor().compress(b'{"version":2}\n'), "x")

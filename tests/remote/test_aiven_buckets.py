@@ -1,4 +1,4 @@
-"""The buckets that Kafka 4.3.1 with Aiven's plugin wrote: codecs give back the recorded bytes."""
+"""Compatibility with buckets recorded from Kafka 4.3.1 with Aiven's plugin."""
 
 from dataclasses import replace
 
@@ -17,14 +17,14 @@ PLAIN = ("plain", "plain-chunks", "txn")
 
 
 @pytest.mark.parametrize("variant", VARIANTS)
-def test_manifests_come_back_byte_for_byte(variant: str) -> None:
+def test_manifests_round_trip_byte_for_byte(variant: str) -> None:
     for path in manifests(variant):
         raw = path.read_bytes()
         assert encode_manifest(parse_manifest(raw, path.name)) == raw
 
 
 @pytest.mark.parametrize("variant", VARIANTS)
-def test_every_key_is_understood_and_made_again(variant: str) -> None:
+def test_every_key_round_trips(variant: str) -> None:
     root = golden("aiven") / f"bucket-{variant}"
     keys = Keys("tier/")
     for path in root.rglob("*"):
@@ -51,7 +51,7 @@ def test_manifest_agrees_with_its_key_and_its_objects(variant: str) -> None:
 
 
 @pytest.mark.parametrize("variant", PLAIN)
-def test_plain_objects_are_the_source_files(variant: str) -> None:
+def test_plain_objects_equal_the_local_segment_files(variant: str) -> None:
     for path in manifests(variant):
         manifest = parse_manifest(path.read_bytes(), path.name)
         name = SegmentName(manifest.topic, manifest.topic_id, manifest.partition, manifest.base, manifest.segment_id)
@@ -71,7 +71,7 @@ def test_plain_objects_are_the_source_files(variant: str) -> None:
         assert manifest.chunks.stored_bytes == manifest.size_bytes
 
 
-def test_chunks_of_a_compressed_segment_give_its_bytes() -> None:
+def test_chunks_of_a_compressed_segment_decompress_to_its_bytes() -> None:
     for path in manifests("zstd"):
         manifest = parse_manifest(path.read_bytes(), path.name)
         assert isinstance(manifest.chunks, VariableChunks)
@@ -88,7 +88,7 @@ def test_chunks_of_a_compressed_segment_give_its_bytes() -> None:
         assert (middle[0].original.start, middle[-1].original.stop) == (65_536, 196_608)
 
 
-def test_every_truncation_of_a_manifest_is_a_clear_error() -> None:
+def test_truncated_manifest_raises_corrupt_file() -> None:
     raw = manifests("txn-enc")[0].read_bytes()
     for size in range(len(raw)):
         with pytest.raises(CorruptFile, match=r"^the-manifest: byte "):

@@ -1,4 +1,5 @@
-"""An S3Store before a server that hangs, drips, breaks off or refuses: each request ends, no half answer counts."""
+"""S3Store against a server that stalls, trickles or truncates: every request ends, and no partial response is
+accepted."""
 
 import socket
 from collections.abc import Callable, Iterator
@@ -22,14 +23,14 @@ from tierd.remote.watchdog import LEAST_BYTES, LONGEST, QUIET, Watched, why_hung
 
 TIMEOUT_MS = 200
 PATIENT_MS = 30_000
-"""For what is to be answered, however slow the machine."""
+"""The timeout for requests that must succeed even on a slow machine."""
 BIG = bytes(range(256)) * (PIECE_BYTES // 256 + 1)
 ONCE = RetryPolicy(tries=1)
 
 
 @pytest.fixture(scope="module")
 def bucket(weed_server: Weed) -> str:
-    """With one object that is there."""
+    """A bucket with one object."""
     name = weed_server.bucket("bad-store")
     with store_of(weed_server.endpoint, name, ONCE, PATIENT_MS) as good:
         put(good, "there", BIG)
@@ -37,7 +38,7 @@ def bucket(weed_server: Weed) -> str:
 
 
 @contextmanager
-def before(
+def faulty_store(
     server: Weed, bucket: str, plan: Plan, policy: RetryPolicy = ONCE, timeout_ms: int = TIMEOUT_MS
 ) -> Iterator[S3Store]:
     with bad_s3(server.endpoint, plan) as bad, store_of(bad.endpoint, bucket, policy, timeout_ms) as store:
@@ -75,28 +76,28 @@ REQUESTS: dict[str, Callable[[S3Store], object]] = {
 
 @pytest.mark.s3
 @pytest.mark.parametrize("fault", [Fault.DRIP, Fault.STALL, Fault.RESET, Fault.LOST])
-def test_every_request_ends(weed_server: Weed, bucket: str, fault: Fault) -> None:
-    with before(weed_server, bucket, always([fault])) as store:
+def test_every_request_fails_when_the_server_stalls_or_resets(weed_server: Weed, bucket: str, fault: Fault) -> None:
+    with faulty_store(weed_server, bucket, always([fault])) as store:
         for name, request in REQUESTS.items():
             with pytest.raises(RemoteUnavailable):
                 pytest.fail(f"{name} gave {request(store)}")
 
 
 @pytest.mark.s3
-def test_an_answer_that_breaks_off_anywhere_is_none(weed_server: Weed, bucket: str) -> None:
-    """Its headers, too: they end where the connection does, for http.client."""
+def test_response_truncated_at_any_point_is_an_error(weed_server: Weed, bucket: str) -> None:
+    """This includes truncated headers, which http.client would accept as complete."""
     for seed in range(4):
         plan = Plan(seed, 1, weights={Fault.TRUNCATED: 1})
-        with before(weed_server, bucket, plan) as store:
+        with faulty_store(weed_server, bucket, plan) as store:
             for name, request in REQUESTS.items():
                 with pytest.raises(RemoteUnavailable):
                     pytest.fail(f"{name} gave {request(store)}")
 
 
 @pytest.mark.s3
-def test_a_hanging_request_is_sent_again(weed_server: Weed, bucket: str) -> None:
+def test_stalled_request_is_retried(weed_server: Weed, bucket: str) -> None:
     first = Plan(1, 1, most=1, weights={Fault.DRIP: 1})
-    with before(weed_server, bucket, first, RetryPolicy(tries=9, limit_ms=60_000), 500) as store:
+    with faulty_store(weed_server, bucket, first, RetryPolicy(tries=9, limit_ms=60_000), 500) as store:
         put(store, "again", b"x")
         assert store.requests["put_object"] >= 2
         assert store.get("again") == b"x"
@@ -104,16 +105,16 @@ def test_a_hanging_request_is_sent_again(weed_server: Weed, bucket: str) -> None
 
 @pytest.mark.s3
 @pytest.mark.parametrize("fault", [Fault.EXPIRED, Fault.EXPIRED_403])
-def test_a_head_that_is_refused_for_its_credentials(weed_server: Weed, bucket: str, fault: Fault) -> None:
-    """It has no body that could say so."""
-    with before(weed_server, bucket, always([fault]), ONCE, PATIENT_MS) as store, pytest.raises(AccessRefused):
+def test_head_with_expired_credentials_raises_access_refused(weed_server: Weed, bucket: str, fault: Fault) -> None:
+    """The response to HEAD has no body with an error code."""
+    with faulty_store(weed_server, bucket, always([fault]), ONCE, PATIENT_MS) as store, pytest.raises(AccessRefused):
         store.head("there")
 
 
 @pytest.mark.s3
 @pytest.mark.parametrize("fault", [Fault.SLOW_DOWN, Fault.LOST, Fault.DONE_500, Fault.RESET])
-def test_a_probe_is_not_misled(weed_server: Weed, bucket: str, fault: Fault) -> None:
-    """Each second request fails; a repeated condition that does not hold is still no success."""
+def test_probe_results_are_unaffected_by_transient_errors(weed_server: Weed, bucket: str, fault: Fault) -> None:
+    """Every second request fails. A retried write whose condition does not hold must still fail."""
     with store_of(weed_server.endpoint, bucket, ONCE, PATIENT_MS) as good:
         right = probe(good, "probe/")
     count = iter(range(1000))
@@ -122,7 +123,7 @@ def test_a_probe_is_not_misled(weed_server: Weed, bucket: str, fault: Fault) -> 
         return next(count) % 2 == 0
 
     again = RetryPolicy(tries=5, first_ms=1, longest_ms=2, limit_ms=60_000)
-    with before(weed_server, bucket, always([fault], only=every_other), again, PATIENT_MS) as store:
+    with faulty_store(weed_server, bucket, always([fault], only=every_other), again, PATIENT_MS) as store:
         report = probe(store, "probe/")
     assert report.one_writer
     assert report.ranges
@@ -130,35 +131,34 @@ def test_a_probe_is_not_misled(weed_server: Weed, bucket: str, fault: Fault) -> 
 
 
 @pytest.mark.s3
-def test_one_that_was_silent_for_a_whole_time_out_is_sent_again(weed_server: Weed, bucket: str) -> None:
-    """With the tries that a store has by itself."""
+def test_default_retry_policy_retries_after_a_full_timeout(weed_server: Weed, bucket: str) -> None:
     once = Plan(1, 1, most=1, weights={Fault.STALL: 1})
     with bad_s3(weed_server.endpoint, once) as bad, store_of(bad.endpoint, bucket, None, 2_000) as store:
         assert store.get("there", 0, 3) == BIG[:3]
         assert store.requests["get_object"] > 1
 
 
-def test_when_a_request_hangs() -> None:
-    one = Watched(begun_ms=1_000, may_be_quiet=False, since_ms=1_000, moved=10)
+def test_stall_detection_thresholds() -> None:
+    request = Watched(begun_ms=1_000, may_be_quiet=False, since_ms=1_000, moved=10)
     quiet, longest = 1_000 + QUIET * TIMEOUT_MS, 1_000 + LONGEST * TIMEOUT_MS
-    assert why_hung(one, 10, quiet, TIMEOUT_MS) is None
-    assert why_hung(one, 12, quiet + 1, TIMEOUT_MS) == f"only 2 bytes moved in {QUIET * TIMEOUT_MS + 1} ms"
-    assert why_hung(one, None, quiet + 1, TIMEOUT_MS) is None, "nobody counts"
-    one.may_be_quiet = True
-    assert why_hung(one, 12, longest, TIMEOUT_MS) is None
-    assert why_hung(one, 12 + LEAST_BYTES, longest + 1, TIMEOUT_MS) is not None
-    one.size_bytes = 3 * 1024 * 1024
-    assert why_hung(one, 12 + LEAST_BYTES, longest + 1, TIMEOUT_MS) is None, "a large body takes its time"
-    assert why_hung(one, 12 + LEAST_BYTES, longest + 3 * TIMEOUT_MS + 1, TIMEOUT_MS) is not None
+    assert why_hung(request, 10, quiet, TIMEOUT_MS) is None
+    assert why_hung(request, 12, quiet + 1, TIMEOUT_MS) == f"only 2 bytes transferred in {QUIET * TIMEOUT_MS + 1} ms"
+    assert why_hung(request, None, quiet + 1, TIMEOUT_MS) is None, "no byte counter"
+    request.may_be_quiet = True
+    assert why_hung(request, 12, longest, TIMEOUT_MS) is None
+    assert why_hung(request, 12 + LEAST_BYTES, longest + 1, TIMEOUT_MS) is not None
+    request.size_bytes = 3 * 1024 * 1024
+    assert why_hung(request, 12 + LEAST_BYTES, longest + 1, TIMEOUT_MS) is None, "a large body gets more time"
+    assert why_hung(request, 12 + LEAST_BYTES, longest + 3 * TIMEOUT_MS + 1, TIMEOUT_MS) is not None
 
 
-def test_the_kernel_counts_what_moves() -> None:
+def test_transferred_bytes_are_read_from_tcp_info() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as client:
-        there, _ = server.accept()
-        with there:
-            before = watchdog._moved(client)
-            there.sendall(b"12345")
+        peer, _ = server.accept()
+        with peer:
+            initial = watchdog._bytes_transferred(client)
+            peer.sendall(b"12345")
             assert client.recv(5, socket.MSG_WAITALL) == b"12345"
-            assert before is not None
-            assert watchdog._moved(client) == before + 5
-        assert watchdog._moved(None) is None
+            assert initial is not None
+            assert watchdog._bytes_transferred(client) == initial + 5
+        assert watchdog._bytes_transferred(None) is None

@@ -1,4 +1,4 @@
-"""CRC-32C of joined parts, and the header form."""
+"""CRC-32C combination and header encoding."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -12,11 +12,11 @@ def test_known_value() -> None:
 
 
 @given(st.lists(st.binary(max_size=300)))
-def test_the_crc_of_the_whole_follows_from_the_parts(parts: list[bytes]) -> None:
+def test_combined_crc_equals_crc_of_the_concatenation(parts: list[bytes]) -> None:
     assert crc.combine_all((crc.crc32c(p), len(p)) for p in parts) == crc.crc32c(b"".join(parts))
 
 
-def test_long_parts() -> None:
+def test_combine_handles_large_parts() -> None:
     a, b = bytes(range(256)) * 65_537, b"\xff" * (16 * 1024 * 1024)
     assert crc.combine(crc.crc32c(a), crc.crc32c(b), len(b)) == crc.crc32c(b, crc.crc32c(a))
 
@@ -26,7 +26,7 @@ def test_header_round_trip(value: int) -> None:
     assert crc.from_header(crc.to_header(value)) == value
 
 
-def test_headers_that_say_nothing_of_the_bytes() -> None:
+def test_absent_composite_and_invalid_headers_give_no_crc() -> None:
     assert crc.from_header(None) is None
     assert crc.from_header("4waSgw==-3") is None
     assert crc.from_header("not base64!") is None

@@ -1,4 +1,4 @@
-"""Segment facts in user metadata."""
+"""Segment properties in S3 user metadata."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -15,7 +15,7 @@ def test_round_trip(log_crc: int | None, append_ms: int | None, records: int | N
     assert from_metadata(to_metadata(extras)) == extras
 
 
-def test_nonsense_is_unknown() -> None:
+def test_invalid_or_missing_metadata_is_unknown() -> None:
     lost = {"tierd-records": "-3", "tierd-append-ms": "soon", "tierd-incarnation": "me", "other": "1"}
     assert from_metadata(lost) == SegmentExtras()
     assert from_metadata(None) == SegmentExtras()

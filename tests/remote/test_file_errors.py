@@ -20,10 +20,10 @@ TOPIC_FOLDER = Keys("").topic_folder("t", Uuid(bytes(range(16))))
 
 @pytest.fixture
 def store(tmp_path):
-    made = FileStore(tmp_path, disk=PosixDisk(), clock=SystemClock())
+    file_store = FileStore(tmp_path, disk=PosixDisk(), clock=SystemClock())
     for key in (KEY, TOPIC_FOLDER + "0/a.log"):
-        made.put(key, b"x", crc32c=crc32c(b"x"))
-    return made
+        file_store.put(key, b"x", crc32c=crc32c(b"x"))
+    return file_store
 
 
 def fail(monkeypatch, function, below, code):

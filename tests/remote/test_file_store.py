@@ -1,4 +1,4 @@
-"""A directory as the bucket: power cuts, copies, several processes, and what file systems do."""
+"""The `file:` store: power loss, copied buckets, concurrent processes and file system limits."""
 
 import itertools
 import os
@@ -29,12 +29,12 @@ from tierd.storage.disk import PosixDisk
 PART = 1000
 
 
-def opened(root: Path, disk: Disk | None = None) -> FileStore:
+def open_file_store(root: Path, disk: Disk | None = None) -> FileStore:
     return FileStore(root / "bucket", disk=disk or PosixDisk(), clock=SystemClock())
 
 
-def put(store: FileStore, key: str, data: bytes, **wanted: object) -> ObjectInfo:
-    return store.put(key, data, crc32c=crc.crc32c(data), **wanted)  # type: ignore[arg-type]
+def put(store: FileStore, key: str, data: bytes, **options: object) -> ObjectInfo:
+    return store.put(key, data, crc32c=crc.crc32c(data), **options)  # type: ignore[arg-type]
 
 
 def upload(store: FileStore, key: str, data: bytes) -> ObjectInfo:
@@ -46,70 +46,70 @@ def upload(store: FileStore, key: str, data: bytes) -> ObjectInfo:
 
 
 @pytest.mark.parametrize("lost", [False, True], ids=["kill", "power cut"])
-def test_a_cut_at_any_step_leaves_old_or_new(tmp_path: Path, lost: bool) -> None:
+def test_crash_during_overwrite_leaves_the_old_or_new_object(tmp_path: Path, lost: bool) -> None:
     for dies_at in itertools.count(1):
         root = tmp_path / str(dies_at)
         root.mkdir()
-        old = put(opened(root), "a/head", b"one", metadata={"v": "1"})
+        old = put(open_file_store(root), "a/head", b"one", metadata={"v": "1"})
         disk = ModelDisk(root, dies_at)
         try:
-            put(opened(root, disk), "a/head", b"two", metadata={"v": "2"}, if_match=old.etag)
+            put(open_file_store(root, disk), "a/head", b"two", metadata={"v": "2"}, if_match=old.etag)
         except PowerCut:
             if lost:
                 disk.lose_unsynced()
-            body = opened(root).get("a/head")
+            body = open_file_store(root).get("a/head")
             assert body in (b"one", b"two")
-            info, again = opened(root).get_with_info("a/head")
+            info, again = open_file_store(root).get_with_info("a/head")
             assert again == body
             assert info.crc32c in (None, crc.crc32c(body))
             assert info.metadata in (None, {"v": "1"} if body == b"one" else {"v": "2"})
-            assert opened(root).head("a/head").etag == info.etag
-            put(opened(root), "a/head", b"three", if_match=info.etag)
-            assert [found.key for found in opened(root).list("")] == ["a/head"]
+            assert open_file_store(root).head("a/head").etag == info.etag
+            put(open_file_store(root), "a/head", b"three", if_match=info.etag)
+            assert [found.key for found in open_file_store(root).list("")] == ["a/head"]
         else:
             disk.lose_unsynced()
-            assert opened(root).get_with_info("a/head")[0].metadata == {"v": "2"}
-            assert opened(root).get("a/head") == b"two"
+            assert open_file_store(root).get_with_info("a/head")[0].metadata == {"v": "2"}
+            assert open_file_store(root).get("a/head") == b"two"
             return
 
 
 @pytest.mark.parametrize("create", [put, upload])
-def test_a_cut_while_creating_leaves_all_or_nothing(tmp_path: Path, create: object) -> None:
+def test_crash_during_create_leaves_a_complete_object_or_none(tmp_path: Path, create: object) -> None:
     data = bytes(range(256)) * 10
     for dies_at in itertools.count(1):
         root = tmp_path / str(dies_at)
         root.mkdir()
         disk = ModelDisk(root, dies_at)
         try:
-            create(opened(root, disk), "t/0/x.log", data)  # type: ignore[operator]
+            create(open_file_store(root, disk), "t/0/x.log", data)  # type: ignore[operator]
         except PowerCut:
             disk.lose_unsynced()
-            store = opened(root)
-            there = [found.key for found in store.list("t/")]
-            assert there == [] or store.get("t/0/x.log") == data
+            store = open_file_store(root)
+            keys = [found.key for found in store.list("t/")]
+            assert keys == [] or store.get("t/0/x.log") == data
             for left in store.list_uploads(""):
                 store.abort_upload(left.key, left.upload_id)
             assert create(store, "t/0/x.log", data).size == len(data)  # type: ignore[operator]
             assert store.get("t/0/x.log") == data
         else:
             disk.lose_unsynced()
-            assert opened(root).head("t/0/x.log").crc32c == crc.crc32c(data)
-            assert list(opened(root).list_uploads("")) == []
+            assert open_file_store(root).head("t/0/x.log").crc32c == crc.crc32c(data)
+            assert list(open_file_store(root).list_uploads("")) == []
             return
 
 
-def test_what_was_deleted_stays_deleted(tmp_path: Path) -> None:
-    put(opened(tmp_path), "a/b/c", b"x")
+def test_delete_survives_power_loss(tmp_path: Path) -> None:
+    put(open_file_store(tmp_path), "a/b/c", b"x")
     disk = ModelDisk(tmp_path)
-    opened(tmp_path, disk).delete(["a/b/c"])
+    open_file_store(tmp_path, disk).delete(["a/b/c"])
     disk.lose_unsynced()
-    assert list(opened(tmp_path).list("")) == []
-    assert list(opened(tmp_path).list_folders("")) == []
+    assert list(open_file_store(tmp_path).list("")) == []
+    assert list(open_file_store(tmp_path).list_folders("")) == []
 
 
-def test_a_full_disk_is_a_bucket_that_heals(tmp_path: Path) -> None:
+def test_full_disk_raises_bucket_full_until_space_is_freed(tmp_path: Path) -> None:
     disk = ModelDisk(tmp_path, room_bytes=100)
-    store = opened(tmp_path, disk)
+    store = open_file_store(tmp_path, disk)
     with pytest.raises(BucketFull):
         put(store, "k", b"x" * 200)
     disk.room_bytes = None
@@ -119,7 +119,7 @@ def test_a_full_disk_is_a_bucket_that_heals(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("variant", ["plain", "plain-chunks", "txn"])
 def test_a_plain_copy_of_an_aiven_bucket_opens(variant: str) -> None:
-    """As it is, and without a write to it."""
+    """The copy is read unchanged, and nothing is written to it."""
     store = FileStore(golden("aiven") / f"bucket-{variant}", disk=ModelDisk(Path("/nonexistent"), 1), clock=FakeClock())
     keys = Keys("tier/")
     segments = 0
@@ -141,14 +141,14 @@ def test_a_plain_copy_of_an_aiven_bucket_opens(variant: str) -> None:
 
 def test_etags_survive_a_copy_and_the_loss_of_the_meta_files(tmp_path: Path) -> None:
     small, big = b"small", b"big" * 500_000
-    store = opened(tmp_path)
+    store = open_file_store(tmp_path)
     infos = {key: put(store, key, data) for key, data in (("s", small), ("b", big))}
     shutil.copytree(tmp_path / "bucket", tmp_path / "moved" / "bucket", copy_function=shutil.copyfile)
-    moved = opened(tmp_path / "moved")
+    moved = open_file_store(tmp_path / "moved")
     for key, info in infos.items():
         assert moved.head(key).etag == info.etag
     shutil.rmtree(tmp_path / "moved" / "bucket" / ".tierd-meta")
-    bare = opened(tmp_path / "moved")
+    bare = open_file_store(tmp_path / "moved")
     for key, info in infos.items():
         assert bare.head(key).crc32c is None
         assert bare.get(key, 0, 2, if_match=info.etag) == bare.get(key)[:2]
@@ -157,8 +157,8 @@ def test_etags_survive_a_copy_and_the_loss_of_the_meta_files(tmp_path: Path) -> 
     put(bare, "s", b"later", if_match=infos["s"].etag)
 
 
-def test_a_changed_file_is_another_object(tmp_path: Path) -> None:
-    store = opened(tmp_path)
+def test_file_changed_externally_gets_a_new_etag(tmp_path: Path) -> None:
+    store = open_file_store(tmp_path)
     info = put(store, "k", b"aaaa", metadata={"m": "1"})
     (tmp_path / "bucket" / "k").write_bytes(b"bbbb")
     assert store.head("k").metadata is None
@@ -166,25 +166,25 @@ def test_a_changed_file_is_another_object(tmp_path: Path) -> None:
         store.get("k", if_match=info.etag)
 
 
-def test_a_bucket_that_vanishes_is_away_not_empty(tmp_path: Path) -> None:
-    store = opened(tmp_path)
+def test_unmounted_bucket_raises_bucket_missing(tmp_path: Path) -> None:
+    store = open_file_store(tmp_path)
     assert list(store.list("")) == []
     put(store, "k", b"x")
     (tmp_path / "bucket").rename(tmp_path / "unmounted")
-    for look in (
+    for operation in (
         lambda: store.get("k"),
         lambda: list(store.list("")),
         lambda: put(store, "k", b""),
         lambda: store.delete(["k"]),
     ):
         with pytest.raises(BucketMissing):
-            look()
+            operation()
     (tmp_path / "unmounted").rename(tmp_path / "bucket")
     assert store.get("k") == b"x"
 
 
-def test_a_bucket_that_vanishes_while_something_is_written_is_not_made_anew(tmp_path: Path) -> None:
-    store = opened(tmp_path)
+def test_bucket_unmounted_during_a_write_is_not_recreated(tmp_path: Path) -> None:
+    store = open_file_store(tmp_path)
     put(store, "k", b"x")
     folders = store._folders
     with folders.locked("k"):
@@ -199,9 +199,9 @@ def test_a_bucket_that_vanishes_while_something_is_written_is_not_made_anew(tmp_
     assert not (tmp_path / "bucket").exists()
 
 
-def test_threads_that_make_a_new_bucket_together(tmp_path: Path) -> None:
+def test_threads_can_create_a_new_bucket_concurrently(tmp_path: Path) -> None:
     for turn in range(30):
-        store = opened(tmp_path / str(turn))
+        store = open_file_store(tmp_path / str(turn))
         gate = threading.Barrier(6)
 
         def act(number: int, store: FileStore = store, gate: threading.Barrier = gate) -> str:
@@ -212,8 +212,8 @@ def test_threads_that_make_a_new_bucket_together(tmp_path: Path) -> None:
             assert len(set(pool.map(act, range(6)))) == 6
 
 
-def test_strange_files_are_left_alone(tmp_path: Path) -> None:
-    store = opened(tmp_path)
+def test_foreign_files_are_not_listed(tmp_path: Path) -> None:
+    store = open_file_store(tmp_path)
     put(store, "t/a", b"x")
     (tmp_path / "bucket" / "t" / "a~").write_bytes(b"an editor's")
     (tmp_path / "bucket" / "empty").mkdir()
@@ -222,8 +222,8 @@ def test_strange_files_are_left_alone(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("key", ["", "/a", "a/", "a//b", "a/../b", ".", "x~", ".tierd-meta/x", "nul\0"])
-def test_keys_that_no_file_can_have(tmp_path: Path, key: str) -> None:
-    store = opened(tmp_path)
+def test_keys_that_are_invalid_file_names_are_refused(tmp_path: Path, key: str) -> None:
+    store = open_file_store(tmp_path)
     with pytest.raises(RequestRefused):
         put(store, key, b"x")
     with pytest.raises(NotFound):
@@ -231,8 +231,8 @@ def test_keys_that_no_file_can_have(tmp_path: Path, key: str) -> None:
     assert store.delete([key])[0].refused is None
 
 
-def test_a_key_is_an_object_or_a_folder(tmp_path: Path) -> None:
-    store = opened(tmp_path)
+def test_key_cannot_be_both_an_object_and_a_folder(tmp_path: Path) -> None:
+    store = open_file_store(tmp_path)
     put(store, "a", b"x")
     with pytest.raises(RequestRefused, match="KeyConflict"):
         put(store, "a/b", b"x")
@@ -243,8 +243,8 @@ def test_a_key_is_an_object_or_a_folder(tmp_path: Path) -> None:
     assert store.get("c/d") == b"x"
 
 
-def test_what_crashed_writers_left_is_swept_when_old(tmp_path: Path) -> None:
-    store = opened(tmp_path)
+def test_old_temporary_files_and_keyless_uploads_are_removed(tmp_path: Path) -> None:
+    store = open_file_store(tmp_path)
     put(store, "k", b"x")
     left = [tmp_path / "bucket" / ".tierd-meta" / "tmp" / name for name in ("old", "new")]
     for path in left:
@@ -256,13 +256,13 @@ def test_what_crashed_writers_left_is_swept_when_old(tmp_path: Path) -> None:
     (empty[0] / "info.json").touch()
     for path in (left[0], empty[0], empty[0].with_name(upload.upload_id)):
         os.utime(path, (1, 1))
-    put(opened(tmp_path), "k", b"y")
+    put(open_file_store(tmp_path), "k", b"y")
     assert [path.exists() for path in (*left, *empty)] == [False, True, False, True]
-    assert [one.upload_id for one in store.list_uploads("")] == [upload.upload_id]
+    assert [info.upload_id for info in store.list_uploads("")] == [upload.upload_id]
 
 
 def test_a_short_part_before_the_last_is_refused(tmp_path: Path) -> None:
-    parts = opened(tmp_path).begin_upload("k", part_bytes=PART)
+    parts = open_file_store(tmp_path).begin_upload("k", part_bytes=PART)
     for number, size in ((1, PART - 1), (2, PART)):
         parts.put_part(number, bytes(size), crc32c=crc.crc32c(bytes(size)))
     with pytest.raises(RequestRefused, match="short"):
@@ -293,12 +293,12 @@ for _ in range(20):
 """
 
 
-def test_processes_do_not_lose_each_others_swaps(tmp_path: Path) -> None:
-    put(opened(tmp_path), "count", b"0")
+def test_compare_and_swap_across_processes_loses_no_update(tmp_path: Path) -> None:
+    put(open_file_store(tmp_path), "count", b"0")
     command = [sys.executable, "-c", INCREMENTS, str(tmp_path / "bucket")]
     workers = [subprocess.Popen(command) for _ in range(3)]
     assert [worker.wait(timeout=60) for worker in workers] == [0, 0, 0]
-    assert opened(tmp_path).get("count") == b"60"
+    assert open_file_store(tmp_path).get("count") == b"60"
 
 
 parts = st.text(st.characters(codec="utf-8", exclude_characters="/\0"), min_size=1, max_size=300).filter(
@@ -307,7 +307,7 @@ parts = st.text(st.characters(codec="utf-8", exclude_characters="/\0"), min_size
 
 
 @given(st.lists(parts, min_size=1, max_size=4))
-def test_every_name_fits_and_is_its_own(found: list[str]) -> None:
+def test_key_components_map_to_valid_reversible_file_names(found: list[str]) -> None:
     key = "k/" + "/".join(found)
     pieces = file_names.path_parts(key)
     assert all(1 <= len(os.fsencode(piece)) <= 255 for piece in pieces)
@@ -326,11 +326,11 @@ NAMES = ["a", "a-b", "a.", "b", "n" * 241, "n" * 500]
     st.sampled_from(["", "a", "a/", "a-", "b/a", "n", "n" * 241 + "/"]),
     st.sampled_from([None, "a", "a/", "a/b", "a-b/a", "n" * 241]),
 )
-def test_listing_is_as_in_s3(
+def test_listing_matches_s3_semantics(
     tmp_path_factory: pytest.TempPathFactory, keys: set[str], prefix: str, after: str | None
 ) -> None:
     keys = {key for key in keys if not any(other.startswith(key + "/") for other in keys)}
-    store = opened(tmp_path_factory.mktemp("listing"))
+    store = open_file_store(tmp_path_factory.mktemp("listing"))
     for key in keys:
         put(store, key, b"")
     expected = sorted(key for key in keys if key.startswith(prefix) and (after is None or key > after))
@@ -341,8 +341,8 @@ def test_listing_is_as_in_s3(
     assert list(store.list("")) == []
 
 
-def test_a_bucket_that_goes_away_in_the_middle_of_a_list_has_not_lost_what_comes_next(tmp_path: Path) -> None:
-    store = opened(tmp_path)
+def test_bucket_unmounted_during_a_listing_raises_bucket_missing(tmp_path: Path) -> None:
+    store = open_file_store(tmp_path)
     for key in ("a/1", "b/1"):
         put(store, key, b"x")
     listed = store.list("")

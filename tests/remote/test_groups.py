@@ -1,4 +1,4 @@
-"""Group files: what they say comes back, and no cut one passes for a whole one."""
+"""Group files: round trip, and detection of truncated or invalid files."""
 
 import pytest
 import zstandard
@@ -16,7 +16,7 @@ def packed(*lines: bytes) -> bytes:
     return zstandard.ZstdCompressor().compress(b"".join(line + b"\n" for line in lines))
 
 
-def test_what_is_written_comes_back_a_large_group_in_parts() -> None:
+def test_group_file_round_trips_and_splits_large_groups() -> None:
     many = GroupOffsets("large", tuple(GroupOffset("t", None, number, 1, 0, "", 5) for number in range(450)))
     found = parse_groups(encode_groups(9, [GroupOffsets("g", (ONE, OTHER)), many]), "x")
     assert found.taken_ms == 9
@@ -26,9 +26,9 @@ def test_what_is_written_comes_back_a_large_group_in_parts() -> None:
     assert parse_groups(encode_groups(9, []), "x").groups == ()
 
 
-def test_every_cut_of_the_lines_is_found() -> None:
+def test_every_truncation_is_detected() -> None:
     plain = zstandard.ZstdDecompressor().decompressobj().decompress(encode_groups(9, [GroupOffsets("g", (ONE, OTHER))]))
-    for stop in range(len(plain) - 1):  # without the last line's end it is whole
+    for stop in range(len(plain) - 1):  # the final newline is optional
         with pytest.raises(CorruptFile, match="x: byte 0"):
             parse_groups(zstandard.ZstdCompressor().compress(plain[:stop]), "x")
 
@@ -45,11 +45,11 @@ def test_every_cut_of_the_lines_is_found() -> None:
         packed(b'{"version":1,"taken_ms":1}', b'{"offsets":0}', b'{"offsets":0}'),
     ],
 )
-def test_what_is_no_group_file_is_refused(raw: bytes) -> None:
+def test_invalid_group_file_is_rejected(raw: bytes) -> None:
     with pytest.raises(CorruptFile):
         parse_groups(raw, "x")
 
 
-def test_a_later_format_is_not_guessed_at() -> None:
+def test_newer_format_version_is_rejected() -> None:
     with pytest.raises(NewerFormat, match="version 2"):
         parse_groups(packed(b'{"version":2}'), "x")

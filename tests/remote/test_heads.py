@@ -1,4 +1,4 @@
-"""Heads, topic files and the archive id: changed by compare-and-swap, never by a loser."""
+"""Heads, topic files and the archive id: compare-and-swap updates and fencing."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -52,8 +52,8 @@ def head(epoch: int = 3) -> Head:
 def adding(new: HeadEntry, epoch: int = 3) -> Callable[[Head | None], Head]:
     def change(old: Head | None) -> Head:
         now = old or head()
-        entries = {one.base: one for one in (*now.entries, new)}
-        copied_to = max(one.next_base for one in entries.values())
+        entries = {item.base: item for item in (*now.entries, new)}
+        copied_to = max(item.next_base for item in entries.values())
         return replace(now, epoch=epoch, copied_to=copied_to, entries=tuple(entries[base] for base in sorted(entries)))
 
     return change
@@ -68,7 +68,7 @@ def store() -> MemoryStore:
     return MemoryStore(FakeClock())
 
 
-def test_a_head_is_made_and_read_back(store: MemoryStore) -> None:
+def test_head_round_trips(store: MemoryStore) -> None:
     assert heads.read_head(store, KEYS, "t", TOPIC_ID, 1) is None
     stored = update(store, adding(entry(0)))
     assert heads.read_head(store, KEYS, "t", TOPIC_ID, 1) == stored
@@ -77,14 +77,14 @@ def test_a_head_is_made_and_read_back(store: MemoryStore) -> None:
     assert [key.partition for key in heads.list_heads(store, KEYS)] == [1]
 
 
-def test_two_writers_of_one_epoch_both_get_through(store: MemoryStore) -> None:
+def test_concurrent_updates_in_one_epoch_are_merged(store: MemoryStore) -> None:
     first = update(store, adding(entry(0)))
     update(store, adding(entry(10)), known=first)
     last = update(store, adding(entry(20)), known=first)
     assert [e.base for e in last.head.entries] == [0, 10, 20]
 
 
-def test_an_older_epoch_cannot_write_over_a_newer_head(store: MemoryStore) -> None:
+def test_older_epoch_cannot_overwrite_a_newer_head(store: MemoryStore) -> None:
     mine = update(store, adding(entry(0), epoch=3))
     update(store, adding(entry(10), epoch=4))
     with pytest.raises(ClaimLost, match="epoch 4"):
@@ -111,7 +111,7 @@ def test_refusals_while_the_head_is_unchanged_do_not_lose_the_claim(store: Memor
         update(store, adding(entry(10)))
 
 
-def test_endless_contention_ends(store: MemoryStore) -> None:
+def test_endless_contention_raises_claim_lost(store: MemoryStore) -> None:
     update(store, adding(entry(0)))
     runs = iter(range(1, 100))
 
@@ -120,11 +120,11 @@ def test_endless_contention_ends(store: MemoryStore) -> None:
             store.keep(key, HEAD.encode(replace(head(), updated_ms=next(runs))), None)
 
     store.before = meddle
-    with pytest.raises(ClaimLost, match="somebody else"):
+    with pytest.raises(ClaimLost, match="another writer"):
         update(store, adding(entry(10)))
 
 
-def test_a_newer_format_is_refused_and_unknown_fields_are_not(store: MemoryStore) -> None:
+def test_newer_version_is_rejected_and_unknown_fields_are_ignored(store: MemoryStore) -> None:
     raw = HEAD.encode(head())
     assert raw.startswith(b'{"version":1,')
     with pytest.raises(NewerFormat, match="format version 2"):
@@ -136,20 +136,20 @@ def test_a_newer_format_is_refused_and_unknown_fields_are_not(store: MemoryStore
 
 
 def topic_file(**changes: object) -> TopicFile:
-    made = TopicFile(topic="t", topic_id=TOPIC_ID, partitions=3, config={"retention.ms": "-1"}, created_ms=1, epoch=3)
-    return replace(made, **changes)  # type: ignore[arg-type]
+    base = TopicFile(topic="t", topic_id=TOPIC_ID, partitions=3, config={"retention.ms": "-1"}, created_ms=1, epoch=3)
+    return replace(base, **changes)  # type: ignore[arg-type]
 
 
-def test_topic_files(store: MemoryStore) -> None:
+def test_topic_file_updates_keep_partition_count_and_fence_older_epochs(store: MemoryStore) -> None:
     assert topics.read_topic(store, KEYS, "t", TOPIC_ID) is None
     assert topics.put_topic(store, KEYS, topic_file()) == topic_file()
     assert topics.put_topic(store, KEYS, topic_file(partitions=2, epoch=4)) == topic_file(epoch=4)
-    assert [(one.topic, one.topic_id) for one in topics.list_topic_keys(store, KEYS)] == [("t", TOPIC_ID)]
+    assert [(key.topic, key.topic_id) for key in topics.list_topic_keys(store, KEYS)] == [("t", TOPIC_ID)]
     with pytest.raises(ClaimLost):
         topics.put_topic(store, KEYS, topic_file())
 
 
-def test_a_tombstone_stays(store: MemoryStore) -> None:
+def test_topic_tombstone_is_permanent(store: MemoryStore) -> None:
     topics.put_topic(store, KEYS, topic_file())
     dead = topics.put_topic(store, KEYS, topic_file(deleted_ms=99))
     assert dead.deleted_ms == 99
@@ -157,14 +157,14 @@ def test_a_tombstone_stays(store: MemoryStore) -> None:
     assert topics.read_topic(store, KEYS, "t", TOPIC_ID) == dead
 
 
-def test_the_archive_id_is_made_once(store: MemoryStore) -> None:
-    one, two = Archive(archive_id=Uuid(bytes(16)), created_ms=1), Archive(archive_id=TOPIC_ID, created_ms=2)
+def test_archive_id_is_created_once_and_checked(store: MemoryStore) -> None:
+    first, second = Archive(archive_id=Uuid(bytes(16)), created_ms=1), Archive(archive_id=TOPIC_ID, created_ms=2)
     assert archive_id.read_archive(store, KEYS) is None
-    assert archive_id.create_archive(store, KEYS, one) == one
-    assert archive_id.create_archive(store, KEYS, two) == one
-    archive_id.check_archive(one, one.archive_id, "file:x")
-    archive_id.check_archive(one, None, "file:x")
+    assert archive_id.create_archive(store, KEYS, first) == first
+    assert archive_id.create_archive(store, KEYS, second) == first
+    archive_id.check_archive(first, first.archive_id, "file:x")
+    archive_id.check_archive(first, None, "file:x")
     archive_id.check_archive(None, None, "file:x")
-    for found in (one, None):
+    for found in (first, None):
         with pytest.raises(WrongBucket, match="file:x"):
-            archive_id.check_archive(found, two.archive_id, "file:x")
+            archive_id.check_archive(found, second.archive_id, "file:x")

@@ -1,4 +1,4 @@
-"""Keys are made and parsed in one place; whatever is made is understood again."""
+"""Object keys: every key that is built can be parsed, and foreign keys are rejected."""
 
 import pytest
 from hypothesis import given
@@ -29,7 +29,7 @@ DASHED = Uuid(b"\xf8" + bytes(15))
 
 
 @given(prefixes, topics, uuids, partitions, offsets, uuids, st.sampled_from(ObjectKind))
-def test_segment_keys(
+def test_segment_keys_round_trip(
     prefix: str, topic: str, topic_id: Uuid, partition: int, base: int, segment_id: Uuid, kind: ObjectKind
 ) -> None:
     keys, name = Keys(prefix), SegmentName(topic, topic_id, partition, base, segment_id)
@@ -39,7 +39,9 @@ def test_segment_keys(
 
 
 @given(prefixes, topics, uuids, partitions, offsets, offsets, st.integers(0, 2**31 - 1))
-def test_own_keys(prefix: str, topic: str, topic_id: Uuid, partition: int, first: int, last: int, epoch: int) -> None:
+def test_metadata_keys_round_trip(
+    prefix: str, topic: str, topic_id: Uuid, partition: int, first: int, last: int, epoch: int
+) -> None:
     keys = Keys(prefix)
     assert keys.parse(keys.archive) == ArchiveKey()
     assert keys.parse(keys.owner(epoch)) == OwnerKey(epoch)
@@ -80,7 +82,7 @@ def test_ids_may_begin_with_a_dash() -> None:
         "elsewhere",
     ],
 )
-def test_strange_keys_are_nothing(key: str) -> None:
+def test_foreign_keys_parse_as_none(key: str) -> None:
     assert Keys().parse(key) is None
     assert Keys("other/").parse(key) is None
 
@@ -93,7 +95,7 @@ def test_any_text_is_parsed_without_error(key: str) -> None:
 
 
 @given(topics, uuids, partitions, offsets, uuids, st.data())
-def test_cut_keys_never_pass(
+def test_truncated_keys_parse_as_none(
     topic: str, topic_id: Uuid, partition: int, base: int, segment_id: Uuid, data: st.DataObject
 ) -> None:
     key = Keys().segment(SegmentName(topic, topic_id, partition, base, segment_id), ObjectKind.MANIFEST)

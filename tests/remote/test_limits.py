@@ -1,4 +1,4 @@
-"""Limits: never more than was earned, in turn, what a client waits for first."""
+"""Rate limits: pacing, fairness and request priorities."""
 
 import threading
 import time
@@ -18,79 +18,79 @@ from tierd.remote.crc import crc32c
 from tierd.remote.limits import Limits, Rate, Urgency, now_urgent, urgent
 from tierd.remote.open import open_store
 from tierd.remote.store import ObjectStore
-from tierd.remote.watchdog import _HERE, Watchdog, waited
+from tierd.remote.watchdog import _THREAD, Watchdog, waited
 from tierd.remote.watched import Calls
 from tierd.storage.disk import PosixDisk
 
 _LONG_S = 30
 
 
-def test_the_first_bytes_are_earned_before_they_go() -> None:
+def test_first_bytes_wait_for_the_limit() -> None:
     rate = Rate(1000)
     assert rate.take(5_000, 500) == 5_500
     assert rate.take(5_000, 500) == 6_000
 
 
-def test_hardly_anything_is_saved_up() -> None:
+def test_idle_time_allows_only_a_small_burst() -> None:
     rate = Rate(1000)
     rate.take(0, 1000)
     assert rate.take(60_000, 1000) == 60_900, "a tenth of a second, not a minute"
 
 
-def test_who_wakes_up_late_loses_nothing() -> None:
+def test_late_wakeup_loses_no_capacity() -> None:
     rate = Rate(1000)
     assert rate.take(0, 100) == 100
     assert rate.take(150, 100) == 200
 
 
 @pytest.mark.parametrize("pieces", [1, 7, 300])
-def test_over_any_time_no_more_than_the_limit(pieces: int) -> None:
-    rate, now_ms, gone = Rate(10_000), 0, 0
+def test_rate_is_never_exceeded(pieces: int) -> None:
+    rate, now_ms, sent = Rate(10_000), 0, 0
     for _ in range(pieces):
         now_ms = max(now_ms, round(rate.take(now_ms, 333) + 0.5))
-        gone += 333
-        assert gone <= 10_000 * now_ms / 1000
+        sent += 333
+        assert sent <= 10_000 * now_ms / 1000
 
 
-def test_without_limits_nobody_waits_or_takes_small_pieces() -> None:
+def test_no_limits_means_no_waiting_or_splitting() -> None:
     limits = Limits(SystemClock())
-    for ask in (limits.request, lambda: limits.upload(1 << 40), lambda: limits.download(1 << 40)):
-        ask()
+    for acquire in (limits.request, lambda: limits.upload(1 << 40), lambda: limits.download(1 << 40)):
+        acquire()
     assert (limits.upload_piece(7), limits.download_piece(7), limits.any) == (7, 7, False)
 
 
 def test_uploads_share_the_limit() -> None:
     limits = Limits(SystemClock(), upload=400_000)
-    gone = [0, 0]
+    sent = [0, 0]
     begun = threading.Barrier(2)
 
     def send(which: int) -> None:
         begun.wait(_LONG_S)
-        while sum(gone) < 100_000:
+        while sum(sent) < 100_000:
             limits.upload(4096)
-            gone[which] += 4096
+            sent[which] += 4096
 
     started = time.monotonic()
     with ThreadPoolExecutor(2) as threads:
         list(threads.map(send, (0, 1)))
     took_s = time.monotonic() - started
-    assert sum(gone) <= 400_000 * (took_s + 0.1)
-    assert min(gone) >= 0.3 * sum(gone)
+    assert sum(sent) <= 400_000 * (took_s + 0.1)
+    assert min(sent) >= 0.3 * sum(sent)
 
 
 def _queue_up(limits: Limits, urgencies: list[Urgency], done: list[Urgency]) -> list[threading.Thread]:
-    """Threads that wait for a request each, the first of *urgencies* first."""
+    """Start one waiting thread per priority, in order."""
     assert limits._requests is not None
     waiting = limits._requests._waiting
     threads = []
 
-    def ask(urgency: Urgency) -> None:
+    def request(urgency: Urgency) -> None:
         with urgent(urgency):
             limits.request()
         done.append(urgency)
 
     for number, urgency in enumerate(urgencies, 1):
-        thread = threading.Thread(target=ask, args=(urgency,))
+        thread = threading.Thread(target=request, args=(urgency,))
         thread.start()
         threads.append(thread)
         _until(lambda number=number: sum(map(len, waiting.values())) + len(done) >= number)  # type: ignore[misc]
@@ -104,32 +104,32 @@ def _until(true: Callable[[], bool]) -> None:
         threading.Event().wait(0.001)
 
 
-def test_a_waiting_client_goes_before_a_sweep_which_goes_on_all_the_same() -> None:
+def test_client_requests_go_first_without_starving_sweeps() -> None:
     limits, done = Limits(SystemClock(), requests=4), list[Urgency]()
     limits.request()
     later, client = Urgency.LATER, Urgency.CLIENT
     for thread in _queue_up(limits, [later, later, client, client, client], done):
         thread.join(_LONG_S)
     assert done[:2] == [client, client]
-    assert done[2] is later, "the oldest, at times"
+    assert done[2] is later, "the oldest request is served periodically"
 
 
-def test_a_close_ends_all_waits() -> None:
+def test_close_interrupts_all_waits() -> None:
     limits = Limits(SystemClock(), upload=1, download=1, requests=1)
     limits.request()
     errors: list[RemoteUnavailable] = []
     started = threading.Barrier(4)
 
-    def wait(ask: Callable[[], None]) -> None:
+    def wait(acquire: Callable[[], None]) -> None:
         started.wait(_LONG_S)
         try:
             for _ in range(1000):
-                ask()
+                acquire()
         except RemoteUnavailable as error:
             errors.append(error)
 
-    asks = (limits.request, lambda: limits.upload(1 << 30), lambda: limits.download(1 << 30))
-    threads = [threading.Thread(target=wait, args=(ask,)) for ask in asks]
+    acquirers = (limits.request, lambda: limits.upload(1 << 30), lambda: limits.download(1 << 30))
+    threads = [threading.Thread(target=wait, args=(acquire,)) for acquire in acquirers]
     for thread in threads:
         thread.start()
     started.wait(_LONG_S)
@@ -139,32 +139,32 @@ def test_a_close_ends_all_waits() -> None:
     assert len(errors) == 3
 
 
-def test_who_waits_for_a_limit_that_is_lifted_goes_on() -> None:
+def test_changing_a_limit_releases_its_waiters() -> None:
     limits = Limits(SystemClock(), upload=1, download=1, requests=1)
     limits.request()
-    asks = (limits.request, lambda: limits.upload(1 << 20), lambda: limits.download(1 << 20))
-    waiting = [threading.Thread(target=ask) for ask in asks]
+    acquirers = (limits.request, lambda: limits.upload(1 << 20), lambda: limits.download(1 << 20))
+    waiting = [threading.Thread(target=acquire) for acquire in acquirers]
     for thread in waiting:
         thread.start()
     limits.change(upload=1, download=None, requests=1000)
     waiting[0].join(_LONG_S)
     waiting[2].join(_LONG_S)
-    assert [thread.is_alive() for thread in waiting] == [False, True, False], "what says the same counts on"
+    assert [thread.is_alive() for thread in waiting] == [False, True, False], "an unchanged limit still applies"
     limits.change(upload=1 << 40, download=None, requests=None)
     waiting[1].join(_LONG_S)
     assert not waiting[1].is_alive()
 
 
-def test_a_thread_says_how_urgent_it_is_for_good_or_for_a_while() -> None:
+def test_priority_can_be_set_per_thread_and_per_block() -> None:
     limits, done = Limits(SystemClock(), requests=1000), list[Urgency]()
 
-    def look() -> None:
+    def request() -> None:
         now_urgent(Urgency.CLIENT)
         with urgent(Urgency.LATER):
             limits.request()
         done.append(Urgency.CLIENT)
 
-    thread = threading.Thread(target=look)
+    thread = threading.Thread(target=request)
     thread.start()
     thread.join(_LONG_S)
     assert done == [Urgency.CLIENT]
@@ -174,8 +174,8 @@ _SIZE = 600_000
 _FAST = 1_000_000
 
 
-def _takes_its_time(store: ObjectStore) -> None:
-    """An object goes up and comes down at *_FAST* bytes a second, the first byte included; it is whole."""
+def _assert_transfers_are_limited(store: ObjectStore) -> None:
+    """Upload and download an object, and check that neither is faster than *_FAST* bytes per second."""
     data = bytes(range(256)) * (_SIZE // 256)
     started = time.monotonic()
     store.put("k", data, crc32c=crc32c(data))
@@ -188,21 +188,21 @@ def _takes_its_time(store: ObjectStore) -> None:
     store.close()
 
 
-def test_a_directory_is_limited(tmp_path: Path) -> None:
+def test_file_store_obeys_rate_limits(tmp_path: Path) -> None:
     remote = Remote(upload_per_second=_FAST, download_per_second=_FAST)
-    _takes_its_time(open_store(f"file:{tmp_path}", remote, disk=PosixDisk(), clock=SystemClock()).store)
+    _assert_transfers_are_limited(open_store(f"file:{tmp_path}", remote, disk=PosixDisk(), clock=SystemClock()).store)
 
 
 @pytest.mark.s3
-def test_a_bucket_is_limited(weed_server: Weed) -> None:
+def test_s3_store_obeys_rate_limits(weed_server: Weed) -> None:
     secret = SecretStr(SECRET_KEY)
     s3 = S3(endpoint=weed_server.endpoint, region="us-east-1", access_key_id=ACCESS_KEY, secret_access_key=secret)
     remote = Remote(upload_per_second=_FAST, download_per_second=_FAST, requests_per_second=100, s3=s3)
     url = f"s3://{weed_server.bucket('limited')}/x/"
-    _takes_its_time(open_store(url, remote, disk=PosixDisk(), clock=SystemClock()).store)
+    _assert_transfers_are_limited(open_store(url, remote, disk=PosixDisk(), clock=SystemClock()).store)
 
 
-def test_a_call_that_waits_for_a_limit_is_not_one_that_the_bucket_leaves_unanswered() -> None:
+def test_rate_limit_delay_does_not_count_as_unavailability() -> None:
     clock = FakeClock()
     calls = Calls(clock)
     with calls.one():
@@ -213,14 +213,14 @@ def test_a_call_that_waits_for_a_limit_is_not_one_that_the_bucket_leaves_unanswe
         assert (calls.silent_ms, calls.oldest_ms) == (7, 7)
 
 
-def test_a_pause_for_a_limit_is_not_the_time_of_the_request_that_is_watched() -> None:
+def test_rate_limit_delay_extends_the_watchdog_deadline() -> None:
     clock = FakeClock()
     dog = Watchdog(clock, 1000)
     with dog.request(0):
-        before = _HERE.request
+        before = _THREAD.request
         assert before is not None
         begun_ms, since_ms = before.begun_ms, before.since_ms
         waited(500)
         assert (before.begun_ms - begun_ms, before.since_ms - since_ms) == (500, 500)
-    waited(500)  # of no request: nothing to tell
+    waited(500)  # no effect outside a request
     dog.close()

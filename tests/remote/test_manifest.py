@@ -1,4 +1,4 @@
-"""Manifests that lie, and those of other writers."""
+"""Manifest encoding, and parsing of invalid or extended manifests."""
 
 import contextlib
 import json
@@ -23,7 +23,7 @@ offsets = st.integers(0, 2**62)
 
 
 @st.composite
-def made_manifests(draw: st.DrawFn) -> Manifest:
+def generated_manifests(draw: st.DrawFn) -> Manifest:
     base = draw(offsets)
     return Manifest(
         topic=draw(st.from_regex(r"[a-zA-Z0-9._-]{1,249}", fullmatch=True)),
@@ -42,7 +42,7 @@ def made_manifests(draw: st.DrawFn) -> Manifest:
     )
 
 
-@given(made_manifests())
+@given(generated_manifests())
 def test_round_trip(manifest: Manifest) -> None:
     assert parse_manifest(encode_manifest(manifest), "x") == manifest
 
@@ -72,7 +72,7 @@ def sample() -> bytes:
     )
 
 
-def test_ten_thousand_mutations_are_parsed_or_refused() -> None:
+def test_mutated_manifests_parse_or_raise_corrupt_file() -> None:
     chance = random.Random(3)
     whole = sample()
     for _ in range(10_000):
@@ -91,25 +91,25 @@ def test_unknown_fields_are_tolerated() -> None:
 
 
 @pytest.mark.parametrize(
-    ("path", "value", "said"),
+    ("path", "value", "expected"),
     [
         (["version"], "2", "version '2'"),
         (["chunkIndex", "type"], "striped", "striped"),
         (["chunkIndex", "finalTransformedChunkSize"], None, "finalTransformedChunkSize"),
         (["chunkIndex", "originalChunkSize"], 0, "chunkIndex.originalChunkSize"),
         (["segmentIndexes", "offset", "position"], -1, "segmentIndexes.offset.position"),
-        (["remoteLogSegmentMetadata", "endOffset"], 9, "before their start"),
+        (["remoteLogSegmentMetadata", "endOffset"], 9, "below start offset"),
         (["remoteLogSegmentMetadata", "remoteLogSegmentId", "id"], "short", "22 characters"),
         (["remoteLogSegmentMetadata", "segmentLeaderEpochs"], {"x": 1}, "x"),
     ],
 )
-def test_what_is_wrong_is_named(path: list[str], value: object, said: str) -> None:
+def test_error_names_the_invalid_field(path: list[str], value: object, expected: str) -> None:
     document = json.loads(sample())
     inner = document
     for name in path[:-1]:
         inner = inner[name]
     inner[path[-1]] = value
-    with pytest.raises(CorruptFile, match=said):
+    with pytest.raises(CorruptFile, match=expected):
         parse_manifest(json.dumps(document).encode(), "x")
 
 

@@ -1,4 +1,4 @@
-"""What is counted of the bucket's use is what the bucket was asked."""
+"""Metering of bucket requests and bytes."""
 
 from pathlib import Path
 
@@ -18,20 +18,20 @@ KEYS = Keys("p/")
 
 
 @pytest.mark.parametrize("topic", ["orders", "a-b.c_d"])
-def test_each_key_belongs_to_its_topic(topic: str) -> None:
-    of = topic_of(KEYS)
+def test_keys_are_attributed_to_their_topic(topic: str) -> None:
+    resolve = topic_of(KEYS)
     for key in (
         f"p/{topic}-{ID}/0/00000000000000000000-{ID}.log",
         f"p/{topic}-{ID}/",
         KEYS.head(topic, ID, 3),
         KEYS.topic_file(topic, ID),
     ):
-        assert of(key) == topic, key
-    for key in ("p/", KEYS.owner_folder, KEYS.owner(7), "p/stranger", f"p/{ID}/x", "elsewhere"):
-        assert of(key) == ARCHIVE, key
+        assert resolve(key) == topic, key
+    for key in ("p/", KEYS.owner_folder, KEYS.owner(7), "p/foreign", f"p/{ID}/x", "elsewhere"):
+        assert resolve(key) == ARCHIVE, key
 
 
-def test_a_directory_is_metered_as_the_requests_that_it_would_be(tmp_path: Path) -> None:
+def test_file_store_calls_are_metered_as_s3_requests(tmp_path: Path) -> None:
     meter = Meter(topic_of(Keys("")))
     store = open_store(f"file:{tmp_path}", Remote(), disk=PosixDisk(), clock=FakeClock(), meter=meter).store
     key = f"t-{ID}/0/x.log"
@@ -59,7 +59,7 @@ def test_a_directory_is_metered_as_the_requests_that_it_would_be(tmp_path: Path)
     assert meter.totals[ARCHIVE, "ListObjectsV2"] == Used(1)
 
 
-def test_what_each_operation_is_billed_as() -> None:
+def test_operations_map_to_price_classes() -> None:
     assert [price_class(name) for name in ("PutObject", "UploadPart", "ListObjectsV2", "CopyObject")] == ["write"] * 4
     assert [price_class(name) for name in ("GetObject", "HeadObject")] == ["read"] * 2
     assert [price_class(name) for name in ("DeleteObjects", "AbortMultipartUpload")] == ["delete"] * 2

@@ -1,4 +1,4 @@
-"""What tierds beside a Kafka cluster say of themselves in the bucket."""
+"""Node reports of watch mode instances."""
 
 import pytest
 
@@ -25,11 +25,11 @@ def report(node: int) -> NodeReport:
     )
 
 
-def test_each_node_has_one_report_and_a_broken_one_hides_no_other(caplog: pytest.LogCaptureFixture) -> None:
+def test_each_node_has_one_report_and_corrupt_ones_are_skipped(caplog: pytest.LogCaptureFixture) -> None:
     store = MemoryStore(FakeClock())
-    for one in (report(1), report(12), report(1)):
-        put_node(store, KEYS, one)
+    for node_report in (report(1), report(12), report(1)):
+        put_node(store, KEYS, node_report)
     assert list(read_nodes(store, KEYS)) == [report(1), report(12)]
     store.put(KEYS.node(1), b"{", crc32c=crc32c(b"{"))
     assert list(read_nodes(store, KEYS)) == [report(12)]
-    assert "cannot be read" in caplog.text
+    assert "unreadable node report" in caplog.text

@@ -1,4 +1,4 @@
-"""Remote URLs."""
+"""Parsing bucket URLs and creating their stores."""
 
 from pathlib import Path
 
@@ -23,17 +23,17 @@ from tierd.storage.disk import PosixDisk
         ("file:/var/lib/x", Location("file", "/var/lib/x", "")),
     ],
 )
-def test_urls(url: str, location: Location) -> None:
+def test_parses_bucket_urls(url: str, location: Location) -> None:
     assert parse_location(url) == location
 
 
 @pytest.mark.parametrize("url", ["", "s3:bucket", "s3://", "s3:///x", "file:", "ftp://x/y", "/var/lib"])
-def test_what_is_no_bucket(url: str) -> None:
+def test_invalid_bucket_url_is_rejected(url: str) -> None:
     with pytest.raises(Usage, match="s3://BUCKET/PREFIX/ or file:DIR"):
         parse_location(url)
 
 
-def test_opening(tmp_path: Path) -> None:
+def test_open_store_selects_the_backend_by_scheme(tmp_path: Path) -> None:
     disk, clock = PosixDisk(), FakeClock()
     bucket = open_store(f"file:{tmp_path}", Remote(), disk=disk, clock=clock)
     assert isinstance(bucket.store, FileStore)

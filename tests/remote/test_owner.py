@@ -1,4 +1,4 @@
-"""Claims: one run an epoch, and a loser that can tell."""
+"""Claims: one run per epoch, and detection of fencing."""
 
 from dataclasses import replace
 
@@ -31,7 +31,7 @@ def store() -> MemoryStore:
     return MemoryStore(FakeClock())
 
 
-def test_an_unclaimed_bucket(store: MemoryStore) -> None:
+def test_unclaimed_bucket_starts_at_epoch_zero(store: MemoryStore) -> None:
     assert owner.newest_claim(store, KEYS) is None
     assert owner.next_epoch(owner.claimed_epochs(store, KEYS), None, []) == 0
 
@@ -39,11 +39,11 @@ def test_an_unclaimed_bucket(store: MemoryStore) -> None:
 @pytest.mark.parametrize(
     ("claimed", "own", "local", "next_"), [([3], 5, [4], 6), ([9], None, [2], 10), ([], 1, [8], 9)]
 )
-def test_the_next_epoch_is_above_all_that_is_known(claimed: list[int], own: int, local: list[int], next_: int) -> None:
+def test_next_epoch_is_above_all_known_epochs(claimed: list[int], own: int, local: list[int], next_: int) -> None:
     assert owner.next_epoch(claimed, own, local) == next_
 
 
-def test_a_claim_holds_against_others_and_not_against_itself(store: MemoryStore) -> None:
+def test_claim_is_idempotent_and_excludes_other_runs(store: MemoryStore) -> None:
     owner.put_claim(store, KEYS, claim(4))
     owner.put_claim(store, KEYS, claim(4))
     with pytest.raises(EpochTaken, match="host h, directory dir"):
@@ -51,7 +51,7 @@ def test_a_claim_holds_against_others_and_not_against_itself(store: MemoryStore)
     assert owner.newest_claim(store, KEYS) == claim(4)
 
 
-def test_a_lost_answer_is_settled_by_reading(store: MemoryStore) -> None:
+def test_claim_can_be_repeated_after_a_lost_response(store: MemoryStore) -> None:
     def lose(operation: str, key: str) -> None:
         store.after = lambda *_: None
         raise RemoteUnavailable("no answer")
@@ -62,7 +62,7 @@ def test_a_lost_answer_is_settled_by_reading(store: MemoryStore) -> None:
     owner.put_claim(store, KEYS, claim(4))
 
 
-def test_only_later_claims_make_a_loser(store: MemoryStore) -> None:
+def test_only_a_later_claim_fences_a_run(store: MemoryStore) -> None:
     for epoch in (2, 4, 11):
         owner.put_claim(store, KEYS, claim(epoch, run=epoch))
     owner.require_newest(store, KEYS, 11)
@@ -71,7 +71,7 @@ def test_only_later_claims_make_a_loser(store: MemoryStore) -> None:
         owner.require_newest(store, KEYS, 4)
 
 
-def test_strange_objects_beside_the_claims_are_ignored(store: MemoryStore) -> None:
+def test_foreign_objects_in_the_owner_folder_are_ignored(store: MemoryStore) -> None:
     owner.put_claim(store, KEYS, claim(4))
     store.keep(KEYS.owner_folder + "zzz.json", b"?", None)
     assert owner.claimed_epochs(store, KEYS) == [4]
@@ -79,12 +79,12 @@ def test_strange_objects_beside_the_claims_are_ignored(store: MemoryStore) -> No
 
 
 @pytest.mark.parametrize("changed", [{"directory_id": "x"}, {"machine_id": "x"}, {"inode": 8}])
-def test_a_copy_is_foreign(changed: dict[str, str | int]) -> None:
+def test_copied_or_moved_data_directory_is_a_foreign_holder(changed: dict[str, str | int]) -> None:
     assert not owner.is_foreign(claim(4), ME)
     assert owner.is_foreign(claim(4), replace(ME, **changed))  # type: ignore[arg-type]
 
 
-def test_first_appends() -> None:
+def test_first_append_defaults_to_zero_for_listed_topics() -> None:
     starts = claim(4)
     assert starts.first_append(PartitionId(TOPIC_ID, 0)) == 120
     assert starts.first_append(PartitionId(TOPIC_ID, 1)) == 0

@@ -1,4 +1,4 @@
-"""A head of very many segments: a change writes little, and readers get all of it."""
+"""Heads with many segments: updates write only the changed pages, and readers get all entries."""
 
 from collections.abc import Iterable
 from contextlib import closing
@@ -40,9 +40,9 @@ def bases(store: ObjectStore, before: Head | None = None) -> list[int]:
 
 @pytest.fixture
 def store() -> MemoryStore:
-    made = MemoryStore(FakeClock())
-    write(made, range(100, 2_110))
-    return made
+    memory_store = MemoryStore(FakeClock())
+    write(memory_store, range(100, 2_110))
+    return memory_store
 
 
 @pytest.mark.parametrize(
@@ -55,7 +55,7 @@ def store() -> MemoryStore:
         (range(100, 1_500), 1),
         (range(0), 0),
     ],
-    ids=["a segment more", "a page more", "retention", "earlier ones", "taken back", "all gone"],
+    ids=["new segment", "new page", "retention", "backfill", "truncation", "empty"],
 )
 def test_only_the_pages_that_change_are_written_and_read(store: MemoryStore, now: range, written: int) -> None:
     before, _ = load_head(store, KEYS, KEY)
@@ -63,14 +63,14 @@ def test_only_the_pages_that_change_are_written_and_read(store: MemoryStore, now
     assert len(pages(store)) == 2 + written
     assert len(store.get(KEY)) < 5_000
     assert bases(store) == list(now)
-    asked: list[str] = []
-    store.before = lambda _, key: asked.append(key)
+    requested: list[str] = []
+    store.before = lambda _, key: requested.append(key)
     assert bases(store, before) == list(now)
-    assert len(set(asked) - {KEY}) == written
+    assert len(set(requested) - {KEY}) == written
 
 
 @pytest.mark.parametrize("suffix", [".zst", ".json"])
-def test_a_write_that_is_cut_off_leaves_the_head_as_it_was(store: MemoryStore, suffix: str) -> None:
+def test_interrupted_write_leaves_the_head_unchanged(store: MemoryStore, suffix: str) -> None:
     def fail(operation: str, key: str) -> None:
         if operation == "put" and key.endswith(suffix):
             raise RemoteUnavailable("away")
@@ -82,7 +82,7 @@ def test_a_write_that_is_cut_off_leaves_the_head_as_it_was(store: MemoryStore, s
 
 
 @pytest.mark.parametrize("left", [None, slice(0), slice(200), slice(1, None)])
-def test_a_head_whose_page_is_lost_or_damaged_is_written_anew(store: MemoryStore, left: slice | None) -> None:
+def test_head_with_a_missing_or_corrupt_page_is_rewritten(store: MemoryStore, left: slice | None) -> None:
     key = pages(store)[0]
     if left is None:
         store.delete([key])
@@ -90,14 +90,14 @@ def test_a_head_whose_page_is_lost_or_damaged_is_written_anew(store: MemoryStore
         store.keep(key, store.get(key)[left], None)
     with pytest.raises(CorruptFile, match=r"\.zst"):
         bases(store)
-    told: list[str] = []
-    write(store, range(100, 2_110), lambda _, why: told.append(why))
-    assert len(told) == 1
+    errors: list[str] = []
+    write(store, range(100, 2_110), lambda _, why: errors.append(why))
+    assert len(errors) == 1
     assert bases(store) == list(range(100, 2_110))
 
 
 @pytest.mark.s3
-def test_in_a_directory_and_on_s3(tmp_path: Path, weed_server: Weed) -> None:
+def test_paged_heads_work_on_file_and_s3_stores(tmp_path: Path, weed_server: Weed) -> None:
     for remotely in (in_folder(tmp_path), in_weed(weed_server, "pages")):
         with closing(remotely.bucket.store) as store:
             for now in (range(100, 2_110), range(150, 3_100), range(0)):

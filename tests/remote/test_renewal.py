@@ -1,4 +1,4 @@
-"""Renewed credentials: files that are replaced in every way, and a server whose key is rotated in an upload."""
+"""Credential reloading: replaced files, and key rotation during requests."""
 
 import os
 import threading
@@ -21,7 +21,7 @@ from tierd.remote.s3 import S3Options, S3Store
 PART = b"p" * (5 << 20)
 
 
-def test_the_files_are_those_that_credentials_come_from() -> None:
+def test_finds_the_credential_and_certificate_files() -> None:
     here = {"AWS_SHARED_CREDENTIALS_FILE": "/c/credentials", "AWS_CONFIG_FILE": "/c/config"}
     usual = [Path("/c/credentials"), Path("/c/config")]
     assert files_of(S3Options(), here) == usual
@@ -34,7 +34,7 @@ def test_the_files_are_those_that_credentials_come_from() -> None:
     assert files_of(S3Options(), token) == [*usual, Path("/t/token"), Path("/ca.pem")]
 
 
-class Renewed:
+class ReloadRecorder:
     def __init__(self) -> None:
         self.times = 0
         self.now = threading.Event()
@@ -51,8 +51,8 @@ class Renewed:
         self.now.clear()
 
 
-def test_a_file_is_seen_however_it_is_replaced_and_its_neighbours_do_not_matter(tmp_path: Path) -> None:
-    file, renewed = tmp_path / "credentials", Renewed()
+def test_any_file_replacement_triggers_a_reload_and_other_files_do_not(tmp_path: Path) -> None:
+    file, renewed = tmp_path / "credentials", ReloadRecorder()
     renewal = Renewal([file, tmp_path / "none" / "config"], renewed, quiet_s=0.05)
     renewal.start()
     try:
@@ -92,7 +92,7 @@ def _inotify() -> set[str]:
     return found
 
 
-def test_without_files_nothing_is_taken_of_the_few_that_a_user_may_watch_with(tmp_path: Path) -> None:
+def test_no_inotify_instance_is_used_without_files_or_after_close(tmp_path: Path) -> None:
     before = _inotify()
     renewal = Renewal([], lambda: None)
     assert _inotify() <= before
@@ -133,18 +133,18 @@ def opened(server: weed.Weed, bucket: str) -> Iterator[S3Store]:
 
 
 @pytest.mark.s3
-def test_a_request_outlives_two_new_keys(
+def test_request_survives_two_key_rotations(
     server: weed.Weed, keys: rotation.Rotation, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with opened(server, "rotated-twice") as store:
-        once, left = store._once, iter(range(2))
+        once, left = store._send, iter(range(2))
 
         def just_before(*request: Any) -> Any:
             if next(left, None) is not None:
                 keys.rotate()
             return once(*request)
 
-        monkeypatch.setattr(store, "_once", just_before)
+        monkeypatch.setattr(store, "_send", just_before)
         small = b"x" * 1000
         store.put("small", small, crc32c=crc32c(small))
         assert next(left, None) is None
@@ -152,11 +152,11 @@ def test_a_request_outlives_two_new_keys(
 
 
 @pytest.mark.s3
-def test_an_upload_goes_on_with_a_new_key(server: weed.Weed, keys: rotation.Rotation) -> None:
+def test_multipart_upload_continues_after_key_rotation(server: weed.Weed, keys: rotation.Rotation) -> None:
     with opened(server, "rotated") as store:
         upload = store.begin_upload("big", part_bytes=len(PART))
         upload.put_part(1, PART, crc32c=crc32c(PART))
-        keys.rotate()  # at once, long before anything is quiet
+        keys.rotate()  # the next request comes before the debounce delay ends
         upload.put_part(2, PART, crc32c=crc32c(PART))
         keys.rotate()
         assert upload.complete().size == 2 * len(PART)
@@ -169,7 +169,7 @@ def test_an_upload_goes_on_with_a_new_key(server: weed.Weed, keys: rotation.Rota
 
 
 @pytest.mark.s3
-def test_a_user_who_may_not_delete(server: weed.Weed, keys: rotation.Rotation) -> None:
+def test_user_without_delete_permission_is_reported(server: weed.Weed, keys: rotation.Rotation) -> None:
     with opened(server, "kept") as store:
         store.put("p/k", b"x", crc32c=crc32c(b"x"))
         keys.forbid_deletes()

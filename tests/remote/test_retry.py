@@ -1,4 +1,4 @@
-"""Back-off: bounded in tries and time, deaf to what will not heal."""
+"""Retries with backoff, and the estimate of the server's time."""
 
 import threading
 from collections.abc import Callable
@@ -12,7 +12,7 @@ from tierd.remote.server_clock import ServerClock
 
 
 class Waits(threading.Event):
-    """Notes pauses instead of making them, and lets the clock run on."""
+    """Records delays and advances the fake clock instead of sleeping."""
 
     def __init__(self, clock: FakeClock) -> None:
         super().__init__()
@@ -46,31 +46,31 @@ def waits(clock: FakeClock) -> Waits:
 
 
 @pytest.mark.parametrize("error", [RemoteUnavailable("x"), Throttled("x"), Damaged("x")])
-def test_what_may_heal_is_tried_again(clock: FakeClock, waits: Waits, error: Exception) -> None:
+def test_transient_errors_are_retried(clock: FakeClock, waits: Waits, error: Exception) -> None:
     assert Retrier(RetryPolicy(tries=4), clock, waits).run(failing(error, 3)) == 3
     assert len(waits.pauses_ms) == 3
 
 
 @pytest.mark.parametrize("error", [AccessRefused("x"), BucketMissing("x"), NotFound("x")])
-def test_what_does_not_heal_soon_is_raised_at_once(clock: FakeClock, waits: Waits, error: Exception) -> None:
+def test_access_and_final_errors_are_not_retried(clock: FakeClock, waits: Waits, error: Exception) -> None:
     with pytest.raises(type(error)):
         Retrier(RetryPolicy(), clock, waits).run(failing(error, 1))
     assert waits.pauses_ms == []
 
 
-def test_tries_are_bounded(clock: FakeClock, waits: Waits) -> None:
+def test_attempts_are_bounded(clock: FakeClock, waits: Waits) -> None:
     with pytest.raises(RemoteUnavailable):
         Retrier(RetryPolicy(tries=3), clock, waits).run(failing(RemoteUnavailable("x"), 9))
     assert len(waits.pauses_ms) == 2
 
 
-def test_time_is_bounded(clock: FakeClock, waits: Waits) -> None:
+def test_total_retry_time_is_bounded(clock: FakeClock, waits: Waits) -> None:
     with pytest.raises(RemoteUnavailable):
         Retrier(RetryPolicy(tries=100, limit_ms=10_000), clock, waits).run(failing(RemoteUnavailable("x"), 99))
     assert sum(waits.pauses_ms) <= 10_000
 
 
-def test_pauses_double_and_are_longer_when_throttled(clock: FakeClock, waits: Waits) -> None:
+def test_delays_double_and_are_longer_when_throttled(clock: FakeClock, waits: Waits) -> None:
     policy = RetryPolicy(first_ms=100, longest_ms=350)
     assert [policy.pause_ms(n, throttled=False) for n in (1, 2, 3, 4)] == [100, 200, 350, 350]
     assert policy.pause_ms(1, throttled=True) == 400
@@ -79,7 +79,7 @@ def test_pauses_double_and_are_longer_when_throttled(clock: FakeClock, waits: Wa
     assert 100 <= waits.pauses_ms[1] <= 200
 
 
-def test_closing_ends_the_pause(clock: FakeClock, waits: Waits) -> None:
+def test_close_interrupts_the_delay(clock: FakeClock, waits: Waits) -> None:
     retrier = Retrier(RetryPolicy(), clock, waits)
     retrier.close()
     with pytest.raises(RemoteUnavailable):
@@ -87,7 +87,7 @@ def test_closing_ends_the_pause(clock: FakeClock, waits: Waits) -> None:
     assert len(waits.pauses_ms) == 1
 
 
-def test_the_servers_clock_runs_on(clock: FakeClock) -> None:
+def test_server_clock_advances_with_the_monotonic_clock(clock: FakeClock) -> None:
     server = ServerClock(clock)
     server.saw(None)
     server.saw("soon")
@@ -98,7 +98,7 @@ def test_the_servers_clock_runs_on(clock: FakeClock) -> None:
     assert server.now_ms() == 1_796_040_001_500
 
 
-def test_a_date_counts_once_a_second_one_agrees(clock: FakeClock) -> None:
+def test_server_clock_ignores_a_single_wrong_date(clock: FakeClock) -> None:
     server, hours = ServerClock(clock), []
     for hour in (12, 17, 12, 12, 7, 7):
         server.saw(f"Thu, 01 Jan 1970 {hour:02}:00:00 GMT")

@@ -1,4 +1,4 @@
-"""What goes with every request: seen in the requests as they are sent, of every kind, multipart included."""
+"""Storage class, encryption and requester-pays headers, checked on every kind of request as it is sent."""
 
 import base64
 import hashlib
@@ -45,8 +45,8 @@ ALL = DATA | {
 }
 
 
-class Sent:
-    """Headers of all requests of a store, by operation."""
+class SentHeaders:
+    """Records the headers of a store's requests by operation."""
 
     def __init__(self, store: S3Store) -> None:
         self.headers: dict[str, list[dict[str, str]]] = defaultdict(list)
@@ -62,9 +62,9 @@ class Sent:
         self.urls.append(request.url)
 
     def with_(self, header: str) -> set[str]:
-        """Operations whose every request had it."""
+        """Return the operations whose requests all had *header*."""
         for operation, sent in self.headers.items():
-            had = [header in one for one in sent]
+            had = [header in headers for headers in sent]
             assert all(had) or not any(had), f"{operation} had {header} only sometimes"
         return {operation for operation, sent in self.headers.items() if header in sent[0]}
 
@@ -83,8 +83,8 @@ def put(store: S3Store, key: str, body: bytes = b"x") -> None:
     store.put(key, body, crc32c=crc.crc32c(body))
 
 
-def everything(store: S3Store) -> None:
-    """Every kind of request that tierd sends about objects, and that what was written is read back."""
+def send_every_request(store: S3Store) -> None:
+    """Send every kind of object request, and check that the written data reads back."""
     body = bytes(PART) + b"end"
     upload = store.begin_upload(STEM + ".log", part_bytes=PART)
     for number, part in enumerate((body[:PART], body[PART:]), 1):
@@ -106,11 +106,11 @@ def everything(store: S3Store) -> None:
     store.delete(["none"])
 
 
-def test_storage_classes_by_kind(moto_endpoint: str) -> None:
+def test_storage_class_depends_on_the_object_kind(moto_endpoint: str) -> None:
     classes = {"log": "GLACIER_IR", "indexes": "STANDARD_IA", "documents": "ONEZONE_IA"}
     with opened(moto_endpoint, classes=classes) as store:
-        everything(store)
-        found = {one["Key"]: one["StorageClass"] for one in _contents(store)}
+        send_every_request(store)
+        found = {entry["Key"]: entry["StorageClass"] for entry in _contents(store)}
     assert found == {
         STEM + ".log": "GLACIER_IR",
         STEM + ".indexes": "STANDARD_IA",
@@ -123,38 +123,38 @@ def _contents(store: S3Store) -> list[Any]:
     return list(store.client.list_objects_v2(Bucket=store.bucket)["Contents"])
 
 
-def test_nothing_is_asked_by_default(moto_endpoint: str) -> None:
+def test_no_optional_headers_are_sent_by_default(moto_endpoint: str) -> None:
     with opened(moto_endpoint) as store:
-        sent = Sent(store)
-        everything(store)
+        sent = SentHeaders(store)
+        send_every_request(store)
         assert set(sent.headers) == ALL
-        asked = ("x-amz-storage-class", "x-amz-server-side-encryption", SSE_C + "key", "x-amz-request-payer")
-        assert [sent.with_(header) for header in asked] == [set()] * 4
+        optional = ("x-amz-storage-class", "x-amz-server-side-encryption", SSE_C + "key", "x-amz-request-payer")
+        assert [sent.with_(header) for header in optional] == [set()] * 4
 
 
-def test_requester_pays_is_said_with_every_request(moto_endpoint: str) -> None:
+def test_requester_pays_header_is_on_every_request(moto_endpoint: str) -> None:
     with opened(moto_endpoint, requester_pays=True) as store:
-        sent = Sent(store)
-        everything(store)
+        sent = SentHeaders(store)
+        send_every_request(store)
         assert sent.with_("x-amz-request-payer") == ALL
 
 
 @pytest.mark.parametrize(("mode", "bucket_key"), [("AES256", False), ("aws:kms", True), ("aws:kms:dsse", False)])
-def test_encryption_by_the_server(moto_endpoint: str, mode: str, bucket_key: bool) -> None:
+def test_server_side_encryption_headers_are_sent_on_create(moto_endpoint: str, mode: str, bucket_key: bool) -> None:
     key_id = None if mode == "AES256" else "arn:aws:kms:eu-1:1:key/k"
     with opened(moto_endpoint, sse=mode, kms_key_id=key_id) as store:
-        sent = Sent(store)
-        everything(store)
+        sent = SentHeaders(store)
+        send_every_request(store)
         assert sent.with_("x-amz-server-side-encryption") == STARTS
         assert sent.headers["PutObject"][0]["x-amz-server-side-encryption"] == mode
         assert sent.with_("x-amz-server-side-encryption-aws-kms-key-id") == (STARTS if key_id else set())
         assert sent.with_("x-amz-server-side-encryption-bucket-key-enabled") == (STARTS if bucket_key else set())
-        answer = store.client.head_object(Bucket=store.bucket, Key=STEM + ".log")
-        assert answer["ServerSideEncryption"] == mode
+        response = store.client.head_object(Bucket=store.bucket, Key=STEM + ".log")
+        assert response["ServerSideEncryption"] == mode
 
 
 @pytest.mark.s3
-def test_our_own_key_goes_with_all_that_touches_data_and_into_no_log(
+def test_sse_c_key_is_sent_with_data_requests_and_never_logged(
     weed_server: "Weed", tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     file = tmp_path / "sse-c"
@@ -164,11 +164,11 @@ def test_our_own_key_goes_with_all_that_touches_data_and_into_no_log(
         caplog.at_level(logging.DEBUG, "tierd"),
         opened(weed_server.endpoint, sse="customer", customer_key_file=file) as store,
     ):
-        sent = Sent(store)
-        everything(store)
+        sent = SentHeaders(store)
+        send_every_request(store)
         assert sent.with_(SSE_C + "key") == sent.with_(SSE_C + "key-md5") == sent.with_(SSE_C + "algorithm") == DATA
-        assert {one[SSE_C + "key"] for operation in DATA for one in sent.headers[operation]} == {text}
-        assert {one[SSE_C + "key-md5"] for operation in DATA for one in sent.headers[operation]} == {digest}
+        assert {headers[SSE_C + "key"] for operation in DATA for headers in sent.headers[operation]} == {text}
+        assert {headers[SSE_C + "key-md5"] for operation in DATA for headers in sent.headers[operation]} == {digest}
         with opened(weed_server.endpoint) as other, pytest.raises(ClientError):
             other.client.get_object(Bucket=store.bucket, Key=STEM + ".indexes")
         shown = repr(store) + repr(store._options) + "".join(sent.urls) + caplog.text
@@ -176,14 +176,14 @@ def test_our_own_key_goes_with_all_that_touches_data_and_into_no_log(
         assert weed.SECRET_KEY not in shown
 
 
-def test_the_key_of_ours_is_32_bytes_or_their_base64(tmp_path: Path) -> None:
+def test_sse_c_key_file_is_32_bytes_raw_or_base64(tmp_path: Path) -> None:
     file = tmp_path / "k"
     for content in (KEY, base64.b64encode(KEY) + b"\n"):
         file.write_bytes(content)
         assert read_customer_key(file) == KEY
     for wrong in (b"", KEY[:31], b"secret secret", base64.b64encode(KEY[:16])):
         file.write_bytes(wrong)
-        with pytest.raises(Usage, match="holds neither 32 bytes nor") as caught:
+        with pytest.raises(Usage, match="must contain a key of 32 bytes") as caught:
             read_customer_key(file)
         assert not wrong or repr(wrong) not in str(caught.value)
     with pytest.raises(Usage, match="No such file"):
@@ -211,14 +211,14 @@ def test_settings_become_options(tmp_path: Path) -> None:
         (S3(endpoint="http://s3.lan", sse=Sse(mode="customer", customer_key_file=Path("/k"))), "remote.s3.endpoint"),
     ],
 )
-def test_what_makes_no_sense(tmp_path: Path, s3: S3, path: str) -> None:
+def test_conflicting_s3_settings_are_rejected(tmp_path: Path, s3: S3, path: str) -> None:
     settings = Settings(data_dirs=(tmp_path / "d",), state_dir=tmp_path / "s", remote=Remote(url="s3://b/", s3=s3))
     (problem,) = contradictions(settings)
     assert problem.path == path
     assert "hidden" not in str(problem)
 
 
-def test_our_key_may_go_to_this_machine_in_the_clear(tmp_path: Path) -> None:
+def test_sse_c_is_allowed_over_loopback_or_https(tmp_path: Path) -> None:
     sse = Sse(mode="customer", customer_key_file=tmp_path / "k")
     for endpoint in ("http://127.0.0.1:9", "https://s3.lan", None):
         remote = Remote(url="s3://b/", s3=S3(endpoint=endpoint, sse=sse))

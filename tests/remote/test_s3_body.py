@@ -1,4 +1,4 @@
-"""Bodies of PUTs: every byte in order, large pieces, no copies, and from the start again for another try."""
+"""PUT request bodies: large pieces without copying, and rewinding for a retry."""
 
 import io
 
@@ -15,7 +15,7 @@ def pieces(body: S3Body) -> list[memoryview | bytes]:
 
 
 @pytest.mark.parametrize("make", [bytes, bytearray, memoryview], ids=["bytes", "bytearray", "memoryview"])
-def test_large_pieces_of_the_same_memory(make: type) -> None:
+def test_body_is_read_in_large_pieces_without_copying(make: type) -> None:
     data = make(DATA)
     got = pieces(S3Body(data))
     assert b"".join(got) == DATA
@@ -37,14 +37,14 @@ def test_botocore_finds_its_length_and_rewinds_it() -> None:
     assert body.read() == DATA[-3:]
 
 
-def test_buffers_of_other_items_are_bytes() -> None:
+def test_non_byte_buffers_are_sent_as_bytes() -> None:
     words = memoryview(DATA).cast("I")
     assert b"".join(pieces(S3Body(words))) == DATA
 
 
 @pytest.mark.parametrize("size", [0, 1, SMALL_BYTES])
-def test_small_ones_need_no_round_trip_before_them(size: int) -> None:
+def test_small_bodies_avoid_expect_100_continue(size: int) -> None:
     body = body_of(memoryview(DATA)[:size])
-    assert isinstance(body, bytearray)  # whatever botocore can `read` waits for "100 Continue"
+    assert isinstance(body, bytearray)  # botocore waits for "100 Continue" if the body has a `read` method
     assert body == DATA[:size]
     assert isinstance(body_of(memoryview(DATA)[: SMALL_BYTES + 1]), S3Body)

@@ -1,4 +1,4 @@
-"""What is set on real buckets: lifecycle rules, versions, locks, denied deletes; and that tierd says so."""
+"""Bucket configuration on S3 servers: lifecycle rules, versioning, Object Lock and denied deletes."""
 
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
@@ -57,26 +57,26 @@ def put(store: S3Store, key: str, body: bytes = b"x") -> None:
     store.put(key, body, crc32c=crc.crc32c(body))
 
 
-def rules(store: S3Store, *made: dict[str, Any]) -> None:
-    named = [{"ID": f"r{number}", "Status": "Enabled", **one} for number, one in enumerate(made)]
-    wanted: Any = {"Rules": named}
-    store.client.put_bucket_lifecycle_configuration(Bucket=store.bucket, LifecycleConfiguration=wanted)
+def rules(store: S3Store, *definitions: dict[str, Any]) -> None:
+    named = [{"ID": f"r{number}", "Status": "Enabled", **rule} for number, rule in enumerate(definitions)]
+    config: Any = {"Rules": named}
+    store.client.put_bucket_lifecycle_configuration(Bucket=store.bucket, LifecycleConfiguration=config)
 
 
-def told(store: S3Store, prefix: str = "tier/") -> list[str]:
+def warnings_for(store: S3Store, prefix: str = "tier/") -> list[str]:
     facts = facts_of(WatchedStore(store, SystemClock()))
     assert facts is not None
     return warnings(facts, prefix)
 
 
-def test_a_bucket_without_any_rule_lacks_one(moto: S3Store) -> None:
+def test_warns_about_a_missing_abort_multipart_rule(moto: S3Store) -> None:
     facts = moto.facts()
     assert (facts.versioning, facts.lock, facts.rules, facts.unread) == ("", "", (), ())
-    (line,) = told(moto)
+    (line,) = warnings_for(moto)
     assert "AbortIncompleteMultipartUpload" in line
 
 
-def test_rules_that_take_objects_away_are_named(moto: S3Store) -> None:
+def test_warns_about_expiration_and_transition_rules(moto: S3Store) -> None:
     rules(
         moto,
         {"Filter": {"Prefix": ""}, "AbortIncompleteMultipartUpload": {"DaysAfterInitiation": 2}},
@@ -87,24 +87,24 @@ def test_rules_that_take_objects_away_are_named(moto: S3Store) -> None:
         {"Filter": {"Prefix": ""}, "Status": "Disabled", "Expiration": {"Days": 1}},
         {"Filter": {"Tag": {"Key": "a", "Value": "b"}}, "Expiration": {"Days": 1}},
     )
-    expires, frozen, moves = told(moto)
-    assert "'r1' (prefix 'tier/logs') deletes objects" in expires
+    expires, frozen, moves = warnings_for(moto)
+    assert "'r1' (prefix 'tier/logs') expires objects" in expires
     assert "'r2' (prefix 'ti') moves objects" in frozen
     assert "DEEP_ARCHIVE" in frozen
     assert "STANDARD_IA: reads of old data cost more" in moves
 
 
-def test_versions_and_locks_are_named(moto_endpoint: str) -> None:
+def test_warns_about_versioning_and_object_lock(moto_endpoint: str) -> None:
     store = store_at(moto_endpoint, lock=True)
     wanted: Any = {"ObjectLockEnabled": "Enabled", "Rule": {"DefaultRetention": {"Mode": "GOVERNANCE", "Days": 7}}}
     store.client.put_object_lock_configuration(Bucket=store.bucket, ObjectLockConfiguration=wanted)
-    versions, lock = [line for line in told(store) if "Abort" not in line]
+    versions, lock = [line for line in warnings_for(store) if "Abort" not in line]
     assert versions.startswith("versioning is enabled")
     assert "kept for 7 days (governance)" in lock
     store.close()
 
 
-def test_what_may_not_be_read_is_said(moto: S3Store) -> None:
+def test_warns_about_missing_permissions(moto: S3Store) -> None:
     def deny(operation: str) -> None:
         def raise_(**_: object) -> None:
             raise ClientError({"Error": {"Code": "AccessDenied", "Message": "no"}}, operation)
@@ -112,12 +112,12 @@ def test_what_may_not_be_read_is_said(moto: S3Store) -> None:
         moto.client.meta.events.register(f"before-call.s3.{operation}", raise_)
 
     deny("GetBucketLifecycleConfiguration")
-    (line,) = told(moto)
-    assert line == "not known, for lack of permissions: s3:GetLifecycleConfiguration"
+    (line,) = warnings_for(moto)
+    assert line == "cannot check the bucket configuration without these permissions: s3:GetLifecycleConfiguration"
     assert moto.facts().rules is None
 
 
-def test_rules_of_no_concern() -> None:
+def test_harmless_rule_leaves_only_the_versioning_warning() -> None:
     rule = Rule(
         name="x",
         prefix="tier/",
@@ -129,10 +129,10 @@ def test_rules_of_no_concern() -> None:
     )
     facts = BucketFacts(versioning="Suspended", rules=(rule,))
     assert warnings(facts, "tier/") == [
-        "versioning is suspended: what is deleted or replaced stays as an old version, until a lifecycle rule or "
-        "`tierd sweep --purge-versions` takes it away"
+        "versioning is suspended: deleted and replaced objects remain as old versions until a lifecycle rule or "
+        "`tierd sweep --purge-versions` removes them"
     ]
-    assert "AbortIncomplete" in warnings(facts, "")[0], "the rule does not reach all of it"
+    assert "AbortIncomplete" in warnings(facts, "")[0], "the rule does not cover the whole prefix"
 
 
 @pytest.mark.parametrize(("prefix", "applies"), [("", True), ("tier/", True), ("other/", False), ("tier/t-", False)])
@@ -144,7 +144,7 @@ def test_only_a_rule_that_covers_the_prefix_expires_old_versions(prefix: str, ap
     assert ("until a lifecycle rule" in note) == applies
 
 
-def test_versions_are_listed_key_by_key_and_go_for_good(either: S3Store) -> None:
+def test_versions_are_listed_by_key_and_deleted_permanently(either: S3Store) -> None:
     kept = versioned(WatchedStore(either, SystemClock()))
     assert kept is not None
     assert kept.keeps_versions()
@@ -154,16 +154,16 @@ def test_versions_are_listed_key_by_key_and_go_for_good(either: S3Store) -> None
     put(either, "q/c")
     either.delete(["p/b"])
     a, b = kept.list_versions("p/")
-    assert [one.size for one in a] == [3, 2, 1]
-    assert [one.current for one in a] == [True, False, False]
-    assert [(one.key, one.marker, one.current) for one in b] == [("p/b", True, True), ("p/b", False, False)]
-    gone = [(one.key, one.version_id) for one in (*a[1:], *b)]
-    assert [one.refused for one in kept.delete_versions(gone)] == [None] * 4
-    assert [[one.size for one in versions] for versions in kept.list_versions("p/")] == [[3]]
+    assert [item.size for item in a] == [3, 2, 1]
+    assert [item.current for item in a] == [True, False, False]
+    assert [(item.key, item.marker, item.current) for item in b] == [("p/b", True, True), ("p/b", False, False)]
+    gone = [(item.key, item.version_id) for item in (*a[1:], *b)]
+    assert [item.refused for item in kept.delete_versions(gone)] == [None] * 4
+    assert [[item.size for item in versions] for versions in kept.list_versions("p/")] == [[3]]
     assert either.get("p/a") == b"333"
 
 
-def test_a_key_whose_versions_go_over_several_pages(moto: S3Store) -> None:
+def test_versions_of_one_key_are_joined_across_pages(moto: S3Store) -> None:
     moto.client.put_bucket_versioning(Bucket=moto.bucket, VersioningConfiguration={"Status": "Enabled"})
     for number in range(5):
         put(moto, "a", bytes(number))
@@ -175,13 +175,13 @@ def test_a_key_whose_versions_go_over_several_pages(moto: S3Store) -> None:
 
     moto.client.meta.events.register("provide-client-params.s3.ListObjectVersions", small)
     a, b = moto.list_versions("")
-    assert [one.key for one in b] == ["b"]
-    assert [one.size for one in a] == [0, 4, 3, 2, 1, 0]
-    assert [one.marker for one in a] == [True] + [False] * 5
+    assert [version.key for version in b] == ["b"]
+    assert [version.size for version in a] == [0, 4, 3, 2, 1, 0]
+    assert [version.marker for version in a] == [True] + [False] * 5
 
 
 @pytest.mark.s3
-def test_a_locked_version_stays_until_its_time(weed_server: "Weed") -> None:
+def test_deleting_a_locked_version_reports_the_lock_expiry(weed_server: "Weed") -> None:
     store = store_at(weed_server.endpoint, lock=True)
     put(store, "k")
     until = (datetime.now(UTC) + timedelta(days=3)).replace(microsecond=0)
@@ -202,7 +202,7 @@ def refusal(code: str) -> ClientError:
     return ClientError({"Error": {"Code": code, "Message": "by policy"}}, "DeleteObjects")
 
 
-def test_a_bucket_that_denies_deletes_altogether(moto: S3Store) -> None:
+def test_denied_batch_delete_is_reported_per_key(moto: S3Store) -> None:
     put(moto, "k")
 
     def deny(**_: object) -> None:
@@ -217,7 +217,7 @@ def test_a_bucket_that_denies_deletes_altogether(moto: S3Store) -> None:
 @pytest.mark.parametrize(
     ("code", "denied"), [("AccessDenied", True), ("ExpiredToken", False), ("KMS.DisabledException", False)]
 )
-def test_who_is_denied_something_needs_no_new_credentials(code: str, denied: bool) -> None:
+def test_only_access_denied_is_marked_as_denied(code: str, denied: bool) -> None:
     error = mapped("k", refusal(code))
     assert isinstance(error, AccessRefused)
     assert error.denied is denied

@@ -1,4 +1,4 @@
-"""Credentials of every origin, refreshed while requests go on: beside services of the loopback that give them out."""
+"""Credentials from every source are refreshed while requests continue. The providers are fakes on the loopback."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -18,32 +18,32 @@ QUICK = RetryPolicy(tries=2, first_ms=1, longest_ms=2)
 
 
 @pytest.fixture
-def giver(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Cloud]:
-    """Nothing of this machine's own AWS settings is seen."""
+def provider(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Cloud]:
+    """A fake credential provider and S3 server. This machine's own AWS configuration is hidden."""
     for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_PROFILE"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(tmp_path / "credentials"))
     monkeypatch.setenv("AWS_CONFIG_FILE", str(tmp_path / "config"))
     monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
-    with cloud.running() as made:
-        yield made
+    with cloud.running() as running:
+        yield running
 
 
 @pytest.fixture
-def instance(giver: Cloud, monkeypatch: pytest.MonkeyPatch) -> Cloud:
+def instance(provider: Cloud, monkeypatch: pytest.MonkeyPatch) -> Cloud:
     monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "false")
-    monkeypatch.setenv("AWS_EC2_METADATA_SERVICE_ENDPOINT", giver.url)
-    return giver
+    monkeypatch.setenv("AWS_EC2_METADATA_SERVICE_ENDPOINT", provider.url)
+    return provider
 
 
-def store_at(giver: Cloud, clock: Clock, profile: str | None = None) -> S3Store:
-    options = S3Options(endpoint=giver.url, region="us-east-1", path_style=True, profile=profile, timeout_ms=10_000)
+def store_at(provider: Cloud, clock: Clock, profile: str | None = None) -> S3Store:
+    options = S3Options(endpoint=provider.url, region="us-east-1", path_style=True, profile=profile, timeout_ms=10_000)
     return S3Store("b", options, clock=clock, policy=QUICK)
 
 
-def test_an_instance_s_that_run_out(instance: Cloud) -> None:
-    """It gives out the same ones up to minutes before their end; what counts is when the bucket takes them no more."""
-    instance.ttl_s = 1_000  # what has less than 5 to 15 minutes left botocore asks for anew, by itself
+def test_instance_credentials_are_reloaded_when_refused(instance: Cloud) -> None:
+    """The provider returns the same credentials until shortly before they expire, so the refusal is the signal."""
+    instance.ttl_s = 1_000  # botocore itself refreshes credentials with less than 5 to 15 minutes left
     store = store_at(instance, FakeClock())
     assert [store.get("k") for _ in range(4)] == [BODY] * 4
     assert len(set(instance.used)) == 1
@@ -54,7 +54,7 @@ def test_an_instance_s_that_run_out(instance: Cloud) -> None:
     store.close()
 
 
-def test_an_instance_that_replaces_them_before_their_time(instance: Cloud) -> None:
+def test_reload_of_revoked_instance_credentials_is_rate_limited(instance: Cloud) -> None:
     clock = FakeClock()
     instance.ttl_s = 6 * 3600
     store = store_at(instance, clock)
@@ -70,7 +70,7 @@ def test_an_instance_that_replaces_them_before_their_time(instance: Cloud) -> No
     store.close()
 
 
-def test_an_instance_whose_service_is_away_at_the_start(instance: Cloud) -> None:
+def test_recovers_when_instance_metadata_was_unavailable_at_startup(instance: Cloud) -> None:
     clock = FakeClock()
     instance.away = True
     store = store_at(instance, clock)
@@ -84,51 +84,53 @@ def test_an_instance_whose_service_is_away_at_the_start(instance: Cloud) -> None
     store.close()
 
 
-def test_a_web_identity_whose_token_is_replaced(giver: Cloud, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_replaced_web_identity_token_is_used(provider: Cloud, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     file = tmp_path / "token"
-    file.write_text(giver.token)
+    file.write_text(provider.token)
     monkeypatch.setenv("AWS_WEB_IDENTITY_TOKEN_FILE", str(file))
     monkeypatch.setenv("AWS_ROLE_ARN", "arn:aws:iam::1:role/r")
-    monkeypatch.setenv("AWS_ENDPOINT_URL_STS", giver.url)
+    monkeypatch.setenv("AWS_ENDPOINT_URL_STS", provider.url)
     monkeypatch.setenv("AWS_DEFAULT_REGION", "us-east-1")
-    store = store_at(giver, FakeClock())
+    store = store_at(provider, FakeClock())
     assert store.get("k") == BODY
-    giver.token = "second"
+    provider.token = "second"
     file.write_text("second")
     assert store.get("k") == BODY
-    assert len(set(giver.used)) == 2
-    assert giver.refused == 0
+    assert len(set(provider.used)) == 2
+    assert provider.refused == 0
     store.close()
 
 
-def test_a_container_s(giver: Cloud, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_container_credentials_are_refreshed(provider: Cloud, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     file = tmp_path / "token"
-    file.write_text(giver.token)
-    monkeypatch.setenv("AWS_CONTAINER_CREDENTIALS_FULL_URI", f"{giver.url}/container")
+    file.write_text(provider.token)
+    monkeypatch.setenv("AWS_CONTAINER_CREDENTIALS_FULL_URI", f"{provider.url}/container")
     monkeypatch.setenv("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", str(file))
-    store = store_at(giver, FakeClock())
+    store = store_at(provider, FakeClock())
     assert [store.get("k") for _ in range(3)] == [BODY] * 3
-    assert len(set(giver.used)) == 3
+    assert len(set(provider.used)) == 3
     store.close()
 
 
-def test_environment_and_profile(giver: Cloud, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    one = giver.give()
+def test_profile_and_environment_credentials_are_used(
+    provider: Cloud, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    first = provider.give()
     lines = [
         "[archive]",
-        f"aws_access_key_id = {one['AccessKeyId']}",
-        f"aws_secret_access_key = {one['SecretAccessKey']}",
-        f"aws_session_token = {one['Token']}",
+        f"aws_access_key_id = {first['AccessKeyId']}",
+        f"aws_secret_access_key = {first['SecretAccessKey']}",
+        f"aws_session_token = {first['Token']}",
     ]
     (tmp_path / "credentials").write_text("\n".join(lines))
-    store = store_at(giver, FakeClock(), profile="archive")
+    store = store_at(provider, FakeClock(), profile="archive")
     assert store.get("k") == BODY
     store.close()
-    two = giver.give()
-    monkeypatch.setenv("AWS_ACCESS_KEY_ID", two["AccessKeyId"])
-    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", two["SecretAccessKey"])
-    monkeypatch.setenv("AWS_SESSION_TOKEN", two["Token"])
-    store = store_at(giver, FakeClock())
+    second = provider.give()
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", second["AccessKeyId"])
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", second["SecretAccessKey"])
+    monkeypatch.setenv("AWS_SESSION_TOKEN", second["Token"])
+    store = store_at(provider, FakeClock())
     assert store.get("k") == BODY
-    assert giver.used == [one["AccessKeyId"], two["AccessKeyId"]]
+    assert provider.used == [first["AccessKeyId"], second["AccessKeyId"]]
     store.close()

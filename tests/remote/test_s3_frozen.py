@@ -1,4 +1,4 @@
-"""Archived objects: what a reader is told, and how they are thawed. Against moto, which freezes and thaws."""
+"""Objects in archive storage classes: read errors and restores, against moto."""
 
 import json
 from collections.abc import Iterator
@@ -37,7 +37,7 @@ def put(store: S3Store, key: str) -> None:
 
 @pytest.fixture
 def store(moto_endpoint: str) -> Iterator[S3Store]:
-    """Two segments whose `.log` is in Glacier, one object in Deep Archive that is nobody's."""
+    """Two segments whose `.log` is in Glacier, and one foreign object in Deep Archive."""
     options = S3Options(
         endpoint=moto_endpoint,
         region="us-east-1",
@@ -46,33 +46,33 @@ def store(moto_endpoint: str) -> Iterator[S3Store]:
         secret_access_key="s",
         classes=CLASSES,
     )
-    made = S3Store(f"frozen-{next(_NUMBER)}", options, clock=SystemClock(), policy=QUICK)
-    made.client.create_bucket(Bucket=made.bucket)
+    s3_store = S3Store(f"frozen-{next(_NUMBER)}", options, clock=SystemClock(), policy=QUICK)
+    s3_store.client.create_bucket(Bucket=s3_store.bucket)
     for stem in (ONE, TWO):
         for kind in (".log", ".indexes", ".rsm-manifest"):
-            put(made, stem + kind)
-    made.client.put_object(Bucket=made.bucket, Key="stranger", Body=b"x", StorageClass="DEEP_ARCHIVE")
-    yield made
-    made.close()
+            put(s3_store, stem + kind)
+    s3_store.client.put_object(Bucket=s3_store.bucket, Key="foreign", Body=b"x", StorageClass="DEEP_ARCHIVE")
+    yield s3_store
+    s3_store.close()
 
 
 def bucket_of(store: S3Store) -> Bucket:
     return Bucket(WatchedStore(store, SystemClock()), Keys(""), "s3://b/")
 
 
-def test_a_reader_is_told_and_the_bucket_is_not_taken_for_silent(store: S3Store) -> None:
+def test_reading_an_archived_object_fails_without_marking_the_bucket_unavailable(store: S3Store) -> None:
     watched = WatchedStore(store, SystemClock())
     with pytest.raises(ObjectArchived, match=r"one-.*InvalidObjectState.*restore --thaw") as caught:
         watched.get(ONE + ".log", 2, 4)
-    assert store.requests["get_object"] == 1, "not tried again"
+    assert store.requests["get_object"] == 1, "not retried"
     assert not isinstance(caught.value, RemoteUnavailable)
     assert watched.calls.silent_ms == 0
     assert watched.head(ONE + ".log").size == 10
     assert watched.get(ONE + ".indexes") == b"0123456789"
-    assert isinstance(ErrorReply.from_error(caught.value).to_error(), Archived), "the broker is told, too"
+    assert isinstance(ErrorReply.from_error(caught.value).to_error(), Archived), "the error class survives IPC"
 
 
-def test_what_is_frozen_is_asked_for_once_and_can_then_be_read(store: S3Store) -> None:
+def test_restore_is_requested_once_and_makes_objects_readable(store: S3Store) -> None:
     bucket = bucket_of(store)
     (dry,) = thaw(bucket, (), days=3, tier="Bulk", dry=True)
     assert (dry.storage_class, dry.objects, dry.bytes, dry.asked, dry.ready) == ("GLACIER", 2, 20, 2, False)
@@ -88,11 +88,11 @@ def test_what_is_frozen_is_asked_for_once_and_can_then_be_read(store: S3Store) -
     assert store.get(ONE + ".log", 2, 4) == b"23"
 
 
-def test_one_that_somebody_else_has_just_asked_for(store: S3Store) -> None:
-    def under_way(http_response: object, parsed: dict[str, Any], model: object, **_: object) -> None:
+def test_restore_already_in_progress_is_not_an_error(store: S3Store) -> None:
+    def mark_in_progress(http_response: object, parsed: dict[str, Any], model: object, **_: object) -> None:
         parsed["Restore"] = 'ongoing-request="true"'
 
-    store.client.meta.events.register("after-call.s3.HeadObject", under_way)
+    store.client.meta.events.register("after-call.s3.HeadObject", mark_in_progress)
     (found,) = thaw(bucket_of(store), (), days=1, tier="Standard", dry=False)
     assert (found.objects, found.under_way, found.asked, found.ready) == (2, 2, 0, False)
 
@@ -105,19 +105,19 @@ def test_one_that_somebody_else_has_just_asked_for(store: S3Store) -> None:
     store.thaw(ONE + ".log", "GLACIER", 1, "Standard")
 
 
-def test_an_archive_tier_of_intelligent_tiering(store: S3Store) -> None:
-    asked: list[dict[str, Any]] = []
+def test_intelligent_tiering_restore_has_no_expiry(store: S3Store) -> None:
+    requests: list[dict[str, Any]] = []
 
     def archived(http_response: object, parsed: dict[str, Any], model: object, **_: object) -> None:
         parsed |= {"StorageClass": "INTELLIGENT_TIERING", "ArchiveStatus": "ARCHIVE_ACCESS"}
 
     def note(params: dict[str, Any], **_: object) -> None:
-        asked.append(params["RestoreRequest"])
+        requests.append(params["RestoreRequest"])
 
     store.client.meta.events.register("after-call.s3.HeadObject", archived)
     store.client.meta.events.register("provide-client-params.s3.RestoreObject", note)
     thaw(bucket_of(store), ["two"], days=9, tier="Standard", dry=False)
-    assert asked == [{"GlacierJobParameters": {"Tier": "Standard"}}], "what is thawed there stays"
+    assert requests == [{"GlacierJobParameters": {"Tier": "Standard"}}], "Intelligent-Tiering takes no Days"
 
 
 @pytest.mark.parametrize(
@@ -141,12 +141,14 @@ def test_deep_archive_tiers_have_no_expedited_retrieval(store: S3Store, head: di
     assert tiers == [tier]
 
 
-def test_the_verb(store: S3Store, moto_endpoint: str, capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
-    where = ["restore", "--remote", f"s3://{store.bucket}/", "--to", tmp_path / "to", "--thaw"]
+def test_restore_thaw_command_reports_progress(
+    store: S3Store, moto_endpoint: str, capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    command = ["restore", "--remote", f"s3://{store.bucket}/", "--to", tmp_path / "to", "--thaw"]
     sets = [f"remote.s3.endpoint={moto_endpoint}", "remote.s3.region=us-east-1", "remote.s3.access.key.id=a"]
     config = tmp_path / "tierd.toml"
     config.write_text('[remote.s3]\nsecret.access.key = "s"\n')
-    words = [*where, "-c", config, *(word for one in sets for word in ("--set", one))]
+    words = [*command, "-c", config, *(word for setting in sets for word in ("--set", setting))]
     ended = tierd(capsys, *words, "--dry-run")
     assert (ended.code, ended.err) == (0, "")
     assert ended.out.splitlines() == [
@@ -155,13 +157,13 @@ def test_the_verb(store: S3Store, moto_endpoint: str, capsys: pytest.CaptureFixt
         "give the same command again to look",
     ]
     assert tierd(capsys, *words, "--thaw-days", "2").code == 0
-    told = json.loads(tierd(capsys, *words, "--json").out)
-    assert told["ready"] is True
-    assert told["classes"][0]["readable"] == 2
+    report = json.loads(tierd(capsys, *words, "--json").out)
+    assert report["ready"] is True
+    assert report["classes"][0]["readable"] == 2
     assert not (tmp_path / "to").exists()
 
 
-def test_a_directory_freezes_nothing(tmp_path: Path) -> None:
+def test_thaw_is_rejected_for_a_file_bucket(tmp_path: Path) -> None:
     remote = Remote(url=f"file:{tmp_path}")
     bucket = open_store(f"file:{tmp_path}", remote, disk=PosixDisk(), clock=SystemClock())
     with pytest.raises(Usage, match="it is no S3 bucket"):

@@ -1,4 +1,4 @@
-"""How a bucket is reached: its name in host or path, by a proxy, with a certificate of one's own authority."""
+"""Connecting to S3: addressing style, proxies and custom CAs."""
 
 import ssl
 import threading
@@ -22,13 +22,13 @@ BODY = b"found"
 
 
 class Server(ThreadingHTTPServer):
-    """Answers every GET, and keeps what it was asked: a proxy is asked for whole URLs."""
+    """Answers every GET and records its target, which is a complete URL when the server acts as a proxy."""
 
     daemon_threads = True
 
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), Handler)
-        self.asked: list[str] = []
+        self.targets: list[str] = []
         self.hosts: list[str] = []
 
 
@@ -36,7 +36,7 @@ class Handler(BaseHTTPRequestHandler):
     server: Server
 
     def do_GET(self) -> None:
-        self.server.asked.append(self.path)
+        self.server.targets.append(self.path)
         self.server.hosts.append(self.headers["Host"])
         self.send_response(200)
         self.send_header("Content-Length", str(len(BODY)))
@@ -45,7 +45,7 @@ class Handler(BaseHTTPRequestHandler):
         self.wfile.write(BODY)
 
     def log_message(self, *_: object) -> None:
-        """Nobody reads it."""
+        """Suppress the access log."""
 
 
 @contextmanager
@@ -68,8 +68,8 @@ def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
     for name in ("HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "AWS_CA_BUNDLE"):
         monkeypatch.delenv(name, raising=False)
         monkeypatch.delenv(name.lower(), raising=False)
-    with serving() as made:
-        yield made
+    with serving() as running:
+        yield running
 
 
 def url(server: Server, scheme: str = "http") -> str:
@@ -92,10 +92,10 @@ def get(endpoint: str | None, **changes: Any) -> bytes:
         store.close()
 
 
-def test_the_bucket_in_the_path_or_in_the_host(server: Server) -> None:
+def test_path_style_and_virtual_hosted_style_urls(server: Server) -> None:
     for path_style in (True, False):
         assert get("http://s3.example", path_style=path_style, proxy=url(server)) == BODY
-    assert server.asked == ["http://s3.example/bucket/p/key", "http://bucket.s3.example/p/key"]
+    assert server.targets == ["http://s3.example/bucket/p/key", "http://bucket.s3.example/p/key"]
     assert server.hosts == ["s3.example", "bucket.s3.example"]
 
 
@@ -103,21 +103,21 @@ def test_the_bucket_in_the_path_or_in_the_host(server: Server) -> None:
     ("s3", "in_path"),
     [(S3(), False), (S3(endpoint="http://x"), True), (S3(endpoint="http://x", path_style=False), False)],
 )
-def test_which_it_is(s3: S3, in_path: bool) -> None:
+def test_path_style_defaults_to_true_with_an_endpoint(s3: S3, in_path: bool) -> None:
     assert s3.use_path_style is in_path
 
 
-def test_a_proxy_of_the_environment(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_proxy_from_the_environment_and_its_overrides(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("http_proxy", url(server))
     assert get("http://s3.example", path_style=True) == BODY
-    assert server.asked == ["http://s3.example/bucket/p/key"]
+    assert server.targets == ["http://s3.example/bucket/p/key"]
     assert get(url(server), path_style=True, proxy="none") == BODY
     monkeypatch.setenv("no_proxy", "127.0.0.1")
     assert get(url(server), path_style=True) == BODY
-    assert server.asked[1:] == ["/bucket/p/key"] * 2, "asked of the server itself"
+    assert server.targets[1:] == ["/bucket/p/key"] * 2, "sent without the proxy"
 
 
-def test_an_authority_of_one_s_own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_custom_ca_bundle_is_trusted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     authority = Authority(tmp_path)
     signed = authority.sign("s3")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)

@@ -165,8 +165,8 @@ def test_corruption_in_transit_is_detected_and_conditions_hold(new_store, server
 def test_md5_is_not_computed_once_crc32c_is_verified(store, server):
     put(store, "single")
     upload(store, "multipart")
-    sent = [names(one) for one in server.requests[1:] if method(one) == "PUT" and "probe-" not in target(one)]
-    assert [("x-amz-checksum-crc32c" in one, "content-md5" in one) for one in sent] == [(True, False)] * 2
+    sent = [names(item) for item in server.requests[1:] if method(item) == "PUT" and "probe-" not in target(item)]
+    assert [("x-amz-checksum-crc32c" in item, "content-md5" in item) for item in sent] == [(True, False)] * 2
 
 
 def test_a_server_that_verifies_no_checksum_is_reported(store, server):
@@ -249,7 +249,7 @@ def test_an_upload_keeps_the_mode_that_it_began_with(store, server, clock):
     early.put_part(1, b"x", crc32c=crc32c(b"x"))
     early.complete()
     for key, has_crc in (("early", False), ("late", True)):
-        _, part, completion = (names(one) for one in server.requests if f"/{key}?" in target(one))
+        _, part, completion = (names(request) for request in server.requests if f"/{key}?" in target(request))
         assert ("x-amz-checksum-crc32c" in part, "x-amz-checksum-crc32c" in completion) == (has_crc, has_crc)
         assert ("content-md5" in part) != has_crc
 
@@ -355,7 +355,7 @@ def test_expired_role_credentials_are_an_access_error(store):
         raise RuntimeError("Credentials were refreshed, but the refreshed credentials are still expired.")
 
     store.prober = None
-    store._renewal.refused = lambda: False
+    store._credentials.refused = lambda: False
     store.client.meta.events.register("before-sign.s3", refresh)
     with pytest.raises(AccessRefused, match="still expired"):
         store.get("k")

@@ -1,5 +1,6 @@
-"""S3's bad days: lost answers, damage on the way, refusals. Against moto, with faults put between store and server."""
+"""S3Store with lost responses, corrupted transfers and refusals. Faults are injected between the store and moto."""
 
+import socket
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -37,14 +38,14 @@ PART = 5 * 1024 * 1024
 
 
 class Faulty(S3Store):
-    """`fault(operation)` is called after each request took effect and may raise: the answer is lost."""
+    """Calls `fault(operation)` after each request has taken effect. If that raises, the response is lost."""
 
     fault: Callable[[str], None] = staticmethod(lambda operation: None)
 
     def call(self, key: str, method: Callable[..., Any], **params: Any) -> Any:
-        answer = super().call(key, method, **params)
+        response = super().call(key, method, **params)
         self.fault(method.__name__)
-        return answer
+        return response
 
 
 def losing(operation: str, times: int = 1) -> Callable[[str], None]:
@@ -53,38 +54,43 @@ def losing(operation: str, times: int = 1) -> Callable[[str], None]:
     def fault(name: str) -> None:
         if name == operation and left[0]:
             left[0] -= 1
-            raise RemoteUnavailable("the answer is lost")
+            raise RemoteUnavailable("the response is lost")
 
     return fault
 
 
-def put(store: S3Store, key: str, data: bytes, **wanted: object) -> ObjectInfo:
-    return store.put(key, data, crc32c=crc.crc32c(data), **wanted)  # type: ignore[arg-type]
+def put(store: S3Store, key: str, data: bytes, **conditions: object) -> ObjectInfo:
+    return store.put(key, data, crc32c=crc.crc32c(data), **conditions)  # type: ignore[arg-type]
 
 
 def options(endpoint: str, **changes: Any) -> S3Options:
-    facts: dict[str, Any] = {"region": "us-east-1", "path_style": True, "access_key_id": "a", "secret_access_key": "s"}
-    return S3Options(endpoint=endpoint, timeout_ms=10_000, **{**facts, **changes})
+    defaults: dict[str, Any] = {
+        "region": "us-east-1",
+        "path_style": True,
+        "access_key_id": "a",
+        "secret_access_key": "s",
+    }
+    return S3Options(endpoint=endpoint, timeout_ms=10_000, **{**defaults, **changes})
 
 
 @pytest.fixture
 def store(moto_endpoint: str) -> Iterator[Faulty]:
-    made = Faulty("faults", options(moto_endpoint), clock=SystemClock(), policy=QUICK)
-    made.client.create_bucket(Bucket="faults")
-    yield made
-    made.fault = lambda operation: None
-    made.delete([info.key for info in made.list("")])
-    made.close()
+    faulty = Faulty("faults", options(moto_endpoint), clock=SystemClock(), policy=QUICK)
+    faulty.client.create_bucket(Bucket="faults")
+    yield faulty
+    faulty.fault = lambda operation: None
+    faulty.delete([info.key for info in faulty.list("")])
+    faulty.close()
 
 
-def test_a_create_whose_answer_was_lost_is_ours(store: Faulty) -> None:
+def test_create_succeeds_after_a_lost_response(store: Faulty) -> None:
     store.fault = losing("put_object")
     info = put(store, "claim", b"mine", if_none_match=True)
     assert info.etag == store.head("claim").etag
     assert store.requests["put_object"] == 2
 
 
-def test_a_swap_whose_answer_was_lost_is_ours(store: Faulty) -> None:
+def test_compare_and_swap_succeeds_after_a_lost_response(store: Faulty) -> None:
     old = put(store, "head", b"one")
     store.fault = losing("put_object")
     put(store, "head", b"two", if_match=old.etag)
@@ -92,7 +98,7 @@ def test_a_swap_whose_answer_was_lost_is_ours(store: Faulty) -> None:
         put(store, "head", b"three", if_match=old.etag)
 
 
-def test_a_create_that_somebody_else_won_is_not_ours(store: Faulty) -> None:
+def test_retried_create_fails_if_another_writer_won(store: Faulty) -> None:
     def meddle(operation: str) -> None:
         store.fault = lambda operation: None
         store.client.put_object(Bucket="faults", Key="claim", Body=b"theirs")
@@ -104,7 +110,7 @@ def test_a_create_that_somebody_else_won_is_not_ours(store: Faulty) -> None:
         put(store, "claim", b"mine", if_none_match=True)
 
 
-def test_a_large_view_is_sent_from_its_start_again(store: Faulty) -> None:
+def test_large_body_is_rewound_for_a_retry(store: Faulty) -> None:
     data = memoryview(bytearray(bytes(range(256)) * (PART // 256 + 1000)))
     store.fault = losing("put_object")
     put(store, "k", data)  # type: ignore[arg-type]
@@ -117,7 +123,7 @@ def test_a_large_view_is_sent_from_its_start_again(store: Faulty) -> None:
     assert store.get("k") == store.get("parts") == data
 
 
-def test_a_completion_whose_answer_was_lost(store: Faulty) -> None:
+def test_multipart_completion_succeeds_after_a_lost_response(store: Faulty) -> None:
     upload = store.begin_upload("big", part_bytes=PART)
     upload.put_part(1, b"x", crc32c=crc.crc32c(b"x"))
     store.fault = losing("complete_multipart_upload")
@@ -126,7 +132,7 @@ def test_a_completion_whose_answer_was_lost(store: Faulty) -> None:
 
 
 @pytest.mark.parametrize("operation", ["get_object", "head_object", "list_objects_v2", "delete_objects"])
-def test_reads_lists_and_deletes_are_simply_repeated(store: Faulty, operation: str) -> None:
+def test_reads_lists_and_deletes_are_retried(store: Faulty, operation: str) -> None:
     put(store, "k", b"0123456789")
     store.fault = losing(operation, 2)
     assert store.get("k", 2, 4) == b"23"
@@ -159,18 +165,18 @@ class Breaking:
 
 
 @pytest.mark.parametrize("error", [ResponseStreamingError(error="broken"), None])
-def test_pieces_begin_again_when_a_body_breaks_off(store: Faulty, error: Exception | None) -> None:
+def test_pieces_restart_when_the_body_is_truncated(store: Faulty, error: Exception | None) -> None:
     data = bytes(range(256)) * (3 * PIECE_BYTES // 256)
     put(store, "k", data)
     plain: Callable[..., Any] = store.client.get_object
     tries: list[int] = []
 
     def get_object(**params: Any) -> Any:
-        answer = plain(**params)
+        response = plain(**params)
         if len(tries) < 2:
-            answer["Body"] = Breaking(answer["Body"], error)
+            response["Body"] = Breaking(response["Body"], error)
         tries.append(0)
-        return answer
+        return response
 
     store.client.get_object = get_object  # type: ignore[method-assign]
     given: list[list[bytes]] = []
@@ -185,7 +191,7 @@ def test_pieces_begin_again_when_a_body_breaks_off(store: Faulty, error: Excepti
     assert [len(pieces) for pieces in given] == [1, 1, 3]
 
 
-def test_an_outage_is_reported_after_bounded_tries(store: Faulty) -> None:
+def test_outage_is_reported_after_bounded_attempts(store: Faulty) -> None:
     put(store, "k", b"x")
     store.fault = losing("get_object", 99)
     with pytest.raises(RemoteUnavailable):
@@ -193,7 +199,7 @@ def test_an_outage_is_reported_after_bounded_tries(store: Faulty) -> None:
     assert store.requests["get_object"] == QUICK.tries
 
 
-def test_damage_on_the_way_is_noticed_and_fetched_again(store: Faulty) -> None:
+def test_corrupted_download_is_detected_and_retried(store: Faulty) -> None:
     put(store, "k", b"0123456789")
     broken = [b"01234", b"0123456x89"]
     checksum = crc.to_header(crc.crc32c(b"0123456789"))
@@ -220,12 +226,12 @@ def test_damage_on_the_way_is_noticed_and_fetched_again(store: Faulty) -> None:
     assert store.requests["get_object"] == 3
 
 
-def test_a_server_that_sums_up_other_bytes(store: Faulty) -> None:
-    with pytest.raises(Damaged, match="another CRC"):
+def test_crc_mismatch_in_the_put_response_is_an_error(store: Faulty) -> None:
+    with pytest.raises(Damaged, match="CRC-32C of the stored object differs"):
         store.stored("k", {"ChecksumCRC32C": crc.to_header(1), "ETag": '"e"'}, 1, 2, None)
 
 
-def test_a_server_that_ignores_ranges(store: Faulty) -> None:
+def test_server_that_ignores_range_is_refused(store: Faulty) -> None:
     put(store, "k", b"0123456789")
 
     def ignore(http_response: object, parsed: dict[str, Any], model: object, **_: object) -> None:
@@ -237,7 +243,7 @@ def test_a_server_that_ignores_ranges(store: Faulty) -> None:
         store.get("k", 2, 4)
 
 
-def test_deletes_that_are_refused_or_put_off(store: Faulty) -> None:
+def test_transient_delete_errors_are_retried_and_refusals_reported(store: Faulty) -> None:
     answers = [
         {"Errors": [{"Key": "b", "Code": "InternalError", "Message": "later"}]},
         {"Errors": [{"Key": "b", "Code": "AccessDenied", "Message": "locked"}]},
@@ -251,7 +257,7 @@ def test_deletes_that_are_refused_or_put_off(store: Faulty) -> None:
     assert [outcome.refused for outcome in outcomes] == [None, "AccessDenied: locked"]
 
 
-def test_deleting_on_a_server_without_batches(store: Faulty) -> None:
+def test_delete_falls_back_to_single_requests(store: Faulty) -> None:
     put(store, "a", b"x")
 
     def unknown(operation: str) -> None:
@@ -263,23 +269,26 @@ def test_deleting_on_a_server_without_batches(store: Faulty) -> None:
     assert list(store.list("")) == []
 
 
-def test_a_bucket_that_is_not_there(moto_endpoint: str) -> None:
+def test_missing_bucket_raises_bucket_missing(moto_endpoint: str) -> None:
     store = S3Store("no-such-bucket", options(moto_endpoint), clock=SystemClock(), policy=QUICK)
-    for look in (lambda: put(store, "k", b""), lambda: store.get("k"), lambda: list(store.list(""))):
+    for operation in (lambda: put(store, "k", b""), lambda: store.get("k"), lambda: list(store.list(""))):
         with pytest.raises(BucketMissing, match="create it"):
-            look()
+            operation()
     store.close()
 
 
-def test_nobody_at_home() -> None:
-    store = S3Store("b", options("http://127.0.0.1:9"), clock=SystemClock(), policy=QUICK)
-    with pytest.raises(RemoteUnavailable, match=r"127\.0\.0\.1:9"):
-        store.get("k")
+def test_refused_connection_raises_remote_unavailable() -> None:
+    with socket.socket() as not_listening:
+        not_listening.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{not_listening.getsockname()[1]}"
+        store = S3Store("b", options(f"http://{address}"), clock=SystemClock(), policy=QUICK)
+        with pytest.raises(RemoteUnavailable, match=address):
+            store.get("k")
     assert store.now_ms() is None
     store.close()
 
 
-def answer(status: int, code: str, message: str = "m") -> ClientError:
+def client_error(status: int, code: str, message: str = "m") -> ClientError:
     metadata: Any = {"HTTPStatusCode": status}
     return ClientError({"Error": {"Code": code, "Message": message}, "ResponseMetadata": metadata}, "Op")
 
@@ -287,28 +296,28 @@ def answer(status: int, code: str, message: str = "m") -> ClientError:
 @pytest.mark.parametrize(
     ("error", "becomes"),
     [
-        (answer(404, "NoSuchKey"), NotFound),
-        (answer(404, "404"), RemoteUnavailable),
-        (answer(404, "NoSuchUpload"), NotFound),
-        (answer(404, "NoSuchBucket"), BucketMissing),
-        (answer(412, "PreconditionFailed"), PreconditionFailed),
-        (answer(412, "412"), PreconditionFailed),
-        (answer(409, "ConditionalRequestConflict"), RemoteUnavailable),
-        (answer(409, "ConcurrentModification"), RemoteUnavailable),
-        (answer(408, "408"), RemoteUnavailable),
-        (answer(403, "AccessDenied"), AccessRefused),
-        (answer(403, "403"), AccessRefused),
-        (answer(400, "ExpiredToken"), AccessRefused),
-        (answer(400, "BadDigest"), Damaged),
-        (answer(400, "RequestTimeout"), RemoteUnavailable),
-        (answer(503, "SlowDown"), Throttled),
-        (answer(429, "?"), Throttled),
-        (answer(500, "InternalError"), RemoteUnavailable),
-        (answer(502, "?"), RemoteUnavailable),
-        (answer(501, "NotImplemented"), RequestRefused),
-        (answer(416, "InvalidRange"), RequestRefused),
-        (answer(301, "PermanentRedirect"), RequestRefused),
-        (answer(400, "EntityTooSmall"), RequestRefused),
+        (client_error(404, "NoSuchKey"), NotFound),
+        (client_error(404, "404"), RemoteUnavailable),
+        (client_error(404, "NoSuchUpload"), NotFound),
+        (client_error(404, "NoSuchBucket"), BucketMissing),
+        (client_error(412, "PreconditionFailed"), PreconditionFailed),
+        (client_error(412, "412"), PreconditionFailed),
+        (client_error(409, "ConditionalRequestConflict"), RemoteUnavailable),
+        (client_error(409, "ConcurrentModification"), RemoteUnavailable),
+        (client_error(408, "408"), RemoteUnavailable),
+        (client_error(403, "AccessDenied"), AccessRefused),
+        (client_error(403, "403"), AccessRefused),
+        (client_error(400, "ExpiredToken"), AccessRefused),
+        (client_error(400, "BadDigest"), Damaged),
+        (client_error(400, "RequestTimeout"), RemoteUnavailable),
+        (client_error(503, "SlowDown"), Throttled),
+        (client_error(429, "?"), Throttled),
+        (client_error(500, "InternalError"), RemoteUnavailable),
+        (client_error(502, "?"), RemoteUnavailable),
+        (client_error(501, "NotImplemented"), RequestRefused),
+        (client_error(416, "InvalidRange"), RequestRefused),
+        (client_error(301, "PermanentRedirect"), RequestRefused),
+        (client_error(400, "EntityTooSmall"), RequestRefused),
         (NoCredentialsError(), AccessRefused),
         (ParamValidationError(report="r"), RequestRefused),
         (ConnectTimeoutError(endpoint_url="u"), RemoteUnavailable),
@@ -316,7 +325,7 @@ def answer(status: int, code: str, message: str = "m") -> ClientError:
         (ConnectionResetError(104, "reset"), RemoteUnavailable),
     ],
 )
-def test_every_failure_has_its_class(error: Exception, becomes: type[TierdError]) -> None:
+def test_botocore_errors_map_to_tierd_errors(error: Exception, becomes: type[TierdError]) -> None:
     assert isinstance(error, MAPPED)
     assert type(mapped("the/key", error)) is becomes
     assert "the/key" in str(mapped("the/key", error))
@@ -324,12 +333,17 @@ def test_every_failure_has_its_class(error: Exception, becomes: type[TierdError]
 
 def test_options_from_the_settings() -> None:
     remote = Remote(url="s3://b/p/", s3=S3(endpoint="http://127.0.0.1:1", region="r", access_key_id="k"))
-    made = S3Options.of(remote)
-    assert (made.endpoint, made.region, made.path_style, made.access_key_id) == ("http://127.0.0.1:1", "r", True, "k")
-    assert made.secret_access_key is None
+    actual = S3Options.of(remote)
+    assert (actual.endpoint, actual.region, actual.path_style, actual.access_key_id) == (
+        "http://127.0.0.1:1",
+        "r",
+        True,
+        "k",
+    )
+    assert actual.secret_access_key is None
 
 
-def test_a_profile_that_is_not_there_is_a_wrong_setting() -> None:
+def test_unknown_profile_or_invalid_endpoint_is_a_usage_error() -> None:
     with pytest.raises(Usage, match="no-such-profile"):
         make_client(options("http://127.0.0.1:1", profile="no-such-profile"))
     with pytest.raises(Usage):

@@ -1,4 +1,4 @@
-"""Times in S3's answers mean what botocore says that they mean."""
+"""The fast timestamp parser agrees with botocore's."""
 
 import pytest
 from botocore.utils import parse_timestamp
@@ -10,10 +10,10 @@ ODD = ["2026-02-03 04:05:06 GMT", "2026-2-3T04:05:06Z", "2026-02-03T04:05:06+01:
 
 
 @pytest.mark.parametrize("text", FORMS + ODD)
-def test_as_botocore(text: str) -> None:
+def test_parse_time_agrees_with_botocore(text: str) -> None:
     assert parse_time(text) == parse_timestamp(text)
 
 
-def test_what_is_no_time_is_refused() -> None:
+def test_invalid_timestamp_is_rejected() -> None:
     with pytest.raises(ValueError, match="timestamp"):
         parse_time("soon GMT")

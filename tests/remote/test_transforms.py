@@ -1,4 +1,4 @@
-"""Compressed and encrypted buckets that Kafka with Aiven's plugin wrote: their source comes back, or a clear error."""
+"""Compression and encryption, checked against buckets recorded from Kafka with Aiven's plugin."""
 
 import os
 from contextlib import suppress
@@ -36,9 +36,9 @@ def source_of(variant: str, manifest: Manifest) -> bytes:
     return local_segment(variant, name, ".log").read_bytes()
 
 
-# --- what was recorded ---------------------------------------------------------------------------------------------
+# Recorded segments
 @pytest.mark.parametrize("variant", TRANSFORMED)
-def test_every_segment_comes_back_whole_and_in_ranges(variant: str) -> None:
+def test_any_range_of_a_recorded_segment_decodes(variant: str) -> None:
     for path in manifests(variant):
         manifest, body = opened(path)
         stored, source = path.with_suffix(".log").read_bytes(), source_of(variant, manifest)
@@ -48,12 +48,12 @@ def test_every_segment_comes_back_whole_and_in_ranges(variant: str) -> None:
             for stop in ends:
                 if 0 <= start < stop <= size:
                     part = ByteRange(start, stop)
-                    of = body.stored_range(part)
-                    assert body.restore(stored[of.start : of.stop], part, "x") == source[start:stop]
+                    stored_range = body.stored_range(part)
+                    assert body.restore(stored[stored_range.start : stored_range.stop], part, "x") == source[start:stop]
 
 
 @pytest.mark.parametrize("variant", TRANSFORMED)
-def test_a_range_needs_the_chunks_that_hold_it_and_no_other(variant: str) -> None:
+def test_stored_range_covers_only_the_needed_chunks(variant: str) -> None:
     for path in manifests(variant):
         manifest, body = opened(path)
         chunk = manifest.chunks.original_chunk_bytes
@@ -65,7 +65,7 @@ def test_a_range_needs_the_chunks_that_hold_it_and_no_other(variant: str) -> Non
 
 
 @pytest.mark.parametrize("variant", TRANSFORMED)
-def test_every_index_comes_back(variant: str) -> None:
+def test_recorded_indexes_decode(variant: str) -> None:
     for path in manifests(variant):
         manifest, body = opened(path)
         raw = path.with_suffix(".indexes").read_bytes()
@@ -81,7 +81,7 @@ def test_every_index_comes_back(variant: str) -> None:
 
 
 @pytest.mark.parametrize("variant", TRANSFORMED)
-def test_a_changed_byte_of_what_is_encrypted_is_found(variant: str) -> None:
+def test_modified_byte_in_an_encrypted_chunk_is_detected(variant: str) -> None:
     path = manifests(variant)[0]
     manifest, body = opened(path)
     stored = path.with_suffix(".log").read_bytes()
@@ -98,7 +98,7 @@ def test_a_changed_byte_of_what_is_encrypted_is_found(variant: str) -> None:
 
 
 @pytest.mark.parametrize("variant", TRANSFORMED)
-def test_a_chunk_cut_off_anywhere_is_a_clear_error(variant: str) -> None:
+def test_truncated_chunk_raises_corrupt_file(variant: str) -> None:
     path = manifests(variant)[0]
     manifest, body = opened(path)
     chunk = chunks_over(manifest.chunks, 0, 1)[0]
@@ -108,11 +108,11 @@ def test_a_chunk_cut_off_anywhere_is_a_clear_error(variant: str) -> None:
             body.restore(stored[:size], chunk.original, "the-log")
 
 
-def test_a_frame_that_promises_more_is_not_unpacked() -> None:
-    """A bomb: 256 MiB of zeros in a few KiB."""
+def test_decompression_bomb_is_rejected() -> None:
+    """The frame holds 256 MiB of zeros in a few KiB."""
     bomb = Transform(compressed=True).store(bytes(256 * 1024 * 1024))
     body = Body(variable_chunks(1000, 1000, (len(bomb),)), Transform(compressed=True))
-    with pytest.raises(CorruptFile, match="268435456 bytes, the manifest says 1000"):
+    with pytest.raises(CorruptFile, match="268435456 bytes, but the manifest specifies 1000"):
         body.restore(bomb, ByteRange(0, 1000), "x")
 
 
@@ -123,7 +123,7 @@ def test_a_frame_that_promises_more_is_not_unpacked() -> None:
     encrypted=st.booleans(),
     cut=st.tuples(st.floats(0, 1), st.floats(0, 1)),
 )
-def test_what_is_stored_in_chunks_comes_back_by_any_range(
+def test_any_range_round_trips_through_chunk_encoding(
     data: bytes, chunk_bytes: int, compressed: bool, encrypted: bool, cut: tuple[float, float]
 ) -> None:
     transform = Transform(compressed, Secret(bytes(32), b"a" * 32) if encrypted else None)
@@ -136,14 +136,14 @@ def test_what_is_stored_in_chunks_comes_back_by_any_range(
     assert index.stored_bytes == len(whole)
     start = int(min(cut) * (len(data) - 1))
     part = ByteRange(start, max(start + 1, int(max(cut) * len(data))))
-    of = body.stored_range(part)
-    assert body.restore(whole[of.start : of.stop], part, "x") == data[part.start : part.stop]
+    stored_range = body.stored_range(part)
+    assert body.restore(whole[stored_range.start : stored_range.stop], part, "x") == data[part.start : part.stop]
     assert transform.restore_index(transform.store_index(data), "x", 0) == data
     assert transform.store_index(b"") == b""
 
 
-# --- keys ----------------------------------------------------------------------------------------------------------
-def test_data_keys_are_wrapped_as_the_plugin_wraps_them() -> None:
+# Encryption keys
+def test_oaep_wrapping_round_trips() -> None:
     numbers = KEY.private_numbers()
     for length in (0, 1, 32, 256 - 2 * oaep.HASH_BYTES - 2):
         message = os.urandom(length)
@@ -155,19 +155,19 @@ def test_data_keys_are_wrapped_as_the_plugin_wraps_them() -> None:
         oaep.wrap(numbers.public_numbers, bytes(127))
 
 
-def test_what_is_not_wrapped_so_never_unwraps() -> None:
+def test_invalid_wrapped_key_or_wrong_rsa_key_is_rejected() -> None:
     numbers = KEY.private_numbers()
     wrapped = oaep.wrap(numbers.public_numbers, bytes(32))
     other = rsa.generate_private_key(public_exponent=65537, key_size=2048).private_numbers()
     wrong = [b"", wrapped[:-1], wrapped + b"\0", bytes(256), b"\xff" * 256, wrapped[:-1] + bytes([wrapped[-1] ^ 1])]
     for raw in wrong:
-        with pytest.raises(ValueError, match="does not unwrap"):
+        with pytest.raises(ValueError, match="cannot be unwrapped"):
             oaep.unwrap(numbers, raw)
-    with pytest.raises(ValueError, match="does not unwrap"):
+    with pytest.raises(ValueError, match="cannot be unwrapped"):
         oaep.unwrap(other, wrapped)
 
 
-def test_a_key_that_is_not_there_is_named() -> None:
+def test_missing_key_error_names_the_key_id() -> None:
     path = manifests("enc")[0]
     manifest = parse_manifest(path.read_bytes(), path.name)
     with pytest.raises(KeyMissing, match="key 'key1'"):
@@ -175,25 +175,25 @@ def test_a_key_that_is_not_there_is_named() -> None:
 
 
 @pytest.mark.parametrize("data_key", ["key1", "key1:", "key1:!", "key1:AAAA", "key1:" + "A" * 344])
-def test_a_data_key_that_is_none_is_a_clear_error(data_key: str) -> None:
+def test_malformed_data_key_raises_corrupt_file(data_key: str) -> None:
     with pytest.raises(CorruptFile, match=r"^m: byte 0: encryption\.dataKey"):
         recorded_ring().open(Encryption(data_key, "AAAA"), "m")
     with pytest.raises(CorruptFile, match=r"^m: byte 0: encryption\.aad"):
         recorded_ring().open(Encryption(data_key, "A"), "m")
 
 
-def test_no_secret_is_ever_shown(tmp_path: Path) -> None:
+def test_repr_never_shows_key_material(tmp_path: Path) -> None:
     path = manifests("enc")[0]
     manifest = parse_manifest(path.read_bytes(), path.name)
     assert manifest.encryption is not None
     secret = recorded_ring().open(manifest.encryption, "m")
     assert repr(secret.key) not in repr(secret)
-    assert repr(secret) == "Secret()"
+    assert repr(secret) == f"{type(secret).__name__}()"
     assert repr(recorded_ring()) == "KeyRing(key1)"
     assert repr(secret.key)[2:-1] not in repr(body_of(manifest, recorded_ring(), "m"))
 
 
-def test_key_files_that_are_none_are_refused_without_a_word_of_them(tmp_path: Path) -> None:
+def test_invalid_key_file_is_rejected_without_quoting_it(tmp_path: Path) -> None:
     def written(name: str, raw: bytes) -> Path:
         (tmp_path / name).write_bytes(raw)
         return tmp_path / name
@@ -202,12 +202,12 @@ def test_key_files_that_are_none_are_refused_without_a_word_of_them(tmp_path: Pa
         return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
 
     cases = {
-        tmp_path / "absent.pem": "cannot be read",
-        tmp_path: "cannot be read",
-        written("empty.pem", b""): "not a private key",
-        written("text.pem", b"hunter2 " * 20): "not a private key",
-        written("cut.pem", pem(KEY)[:400]): "not a private key",
-        written("curve.pem", pem(ec.generate_private_key(ec.SECP256R1()))): "not an RSA key of 2048 bits",
+        tmp_path / "absent.pem": "cannot read the key",
+        tmp_path: "cannot read the key",
+        written("empty.pem", b""): "not an unencrypted PEM private key",
+        written("text.pem", b"hunter2 " * 20): "not an unencrypted PEM private key",
+        written("cut.pem", pem(KEY)[:400]): "not an unencrypted PEM private key",
+        written("curve.pem", pem(ec.generate_private_key(ec.SECP256R1()))): "not an RSA key of at least 2048 bits",
     }
     for path, why in cases.items():
         with pytest.raises(StartRefused, match=why) as caught:

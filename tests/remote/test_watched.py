@@ -1,4 +1,4 @@
-"""Since when the bucket has not answered, over a store that can be held back or away."""
+"""Availability tracking, with a store whose calls can block or fail."""
 
 import threading
 
@@ -13,8 +13,8 @@ from tierd.remote.store import ObjectInfo
 from tierd.remote.watched import WatchedStore
 
 
-class Moody(MemoryStore):
-    """HEAD of `slow` waits for `go`; of `away` there is no answer."""
+class ScriptedStore(MemoryStore):
+    """HEAD of `slow` blocks until `go` is set, `away` is unavailable, and `denied` is refused."""
 
     def __init__(self, clock: FakeClock) -> None:
         super().__init__(clock)
@@ -31,9 +31,9 @@ class Moody(MemoryStore):
         return super().head(key)
 
 
-def test_a_refusal_is_an_answer_and_a_bucket_that_is_away_gives_none() -> None:
+def test_not_found_counts_as_available_and_an_outage_does_not() -> None:
     clock = FakeClock()
-    store = WatchedStore(Moody(clock), clock)
+    store = WatchedStore(ScriptedStore(clock), clock)
     with pytest.raises(NotFound):
         store.head("none")
     clock.advance(5_000)
@@ -48,32 +48,32 @@ def test_a_refusal_is_an_answer_and_a_bucket_that_is_away_gives_none() -> None:
     assert store.calls.silent_ms == 0
 
 
-def test_a_bucket_that_lets_nobody_in_is_not_taken_for_a_silent_one() -> None:
+def test_refusal_is_reported_separately_from_no_response() -> None:
     clock = FakeClock()
-    store = WatchedStore(Moody(clock), clock)
+    store = WatchedStore(ScriptedStore(clock), clock)
     for key, refusal in (("denied", "AccessDenied"), ("away", None), ("denied", "AccessDenied")):
         with pytest.raises(RemoteUnavailable):
             store.head(key)
         clock.advance(5_000)
         assert store.calls.refusal == refusal
-    assert store.calls.silent_ms == 15_000, "it is of no more use"
+    assert store.calls.silent_ms == 15_000, "a refusal also counts as unavailable"
     assert list(store.list("")) == []
     assert (store.calls.silent_ms, store.calls.refusal) == (0, None)
 
 
-def test_a_call_that_does_not_come_back_is_seen_beside_others_that_do() -> None:
+def test_stuck_call_is_visible_while_other_calls_succeed() -> None:
     clock = FakeClock()
-    moody = Moody(clock)
-    store = WatchedStore(moody, clock)
+    backend = ScriptedStore(clock)
+    store = WatchedStore(backend, clock)
     store.put("slow", b"x", crc32c=crc32c(b"x"))
     stuck = threading.Thread(target=store.head, args=("slow",))
     stuck.start()
-    moody.begun.wait()
+    backend.begun.wait()
     clock.advance(7_000)
     assert (store.calls.silent_ms, store.calls.oldest_ms) == (7_000, 7_000)
-    assert [one.key for one in store.list("")] == ["slow"]
+    assert [info.key for info in store.list("")] == ["slow"]
     clock.advance(1_000)
     assert (store.calls.silent_ms, store.calls.oldest_ms) == (1_000, 8_000)
-    moody.go.set()
+    backend.go.set()
     stuck.join()
     assert (store.calls.silent_ms, store.calls.oldest_ms) == (0, 0)

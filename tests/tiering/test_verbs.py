@@ -60,14 +60,14 @@ def test_a_dry_run_of_copy_names_what_would_be_copied(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         view = bench.adopt("codec-none-0")
         bench.local.views[view.id] = replace(view, last_stable=160)
-        assert (await bench.tierer.verbs.plan("copy")).outcome is Outcome.UNAVAILABLE
+        assert (await bench.tierer.verbs.plan_copy()).outcome is Outcome.UNAVAILABLE
         await bench.open(who())
-        plan = await bench.tierer.verbs.plan("copy")  # before the loop has turned: no copy has begun
+        plan = await bench.tierer.verbs.plan_copy()  # before the loop has turned: no copy has begun
         (row,) = plan.planned
         assert (row.start, row.stop) == (0, 150)
         assert plan.bytes == row.bytes == sum(one.size_bytes for one in view.closed if one.next_base <= 150)
         await bench.copy()
-        assert (await bench.tierer.verbs.plan("copy")).planned == ()
+        assert (await bench.tierer.verbs.plan_copy()).planned == ()
 
     drive(tmp_path, work)
 
@@ -79,7 +79,7 @@ def test_a_dry_run_of_evict_names_what_a_list_confirms_and_drops_nothing(tmp_pat
         await bench.copy()
         lost = bench.catalog.segments(view.id)[2].remote
         bench.store.delete([lost.indexes_key])
-        plan = await bench.tierer.verbs.plan("evict")
+        plan = await bench.tierer.verbs.plan_evict()
         (row,) = plan.planned
         assert (row.start, row.stop, row.segments) == (0, lost.base, 2)
         assert bench.local.views[view.id].closed == view.closed
@@ -115,10 +115,10 @@ def test_a_dry_run_with_roll_counts_the_active_segment_and_names_the_bucket_that
         view = bench.adopt("codec-none-0")
         await bench.open(who())
         await bench.copy()
-        (row,) = (await bench.tierer.verbs.plan("copy", roll=True)).planned
+        (row,) = (await bench.tierer.verbs.plan_copy(roll=True)).planned
         assert (row.start, row.stop, row.bytes) == (view.active_base, view.log_end, view.active_bytes)
         bench.store.before = _away
-        plan = await bench.tierer.verbs.plan("copy", roll=True)
+        plan = await bench.tierer.verbs.plan_copy(roll=True)
         assert (plan.outcome, plan.planned) == (Outcome.UNAVAILABLE, (row,))
         bench.store.before = lambda operation, key: None
 

@@ -10,16 +10,16 @@ from tierd.remote.key_limits import check_topic_name
 from tierd.remote.view import RemoteStatus, Waiting, WaitReason
 from tierd.tiering import ahead
 from tierd.tiering import messages as m
+from tierd.tiering.base_tierer import BaseTierer
 from tierd.tiering.dropping import note
 from tierd.tiering.gaps import GapRow
 from tierd.tiering.process import TiererProcess
-from tierd.tiering.tierer import Tierer
 from tierd.tiering.usage import StoredRow
 from tierd.tiering.verbs import VerbResult
 from tierd.tiering.why import Why, why_local, why_remote, why_uncopied
 
 
-def register_uploader_handlers(process: TiererProcess, tierer: Tierer) -> None:
+def register_uploader_handlers(process: TiererProcess, tierer: BaseTierer) -> None:
     state = tierer.state
 
     async def get_status(request: m.GetStatus, _: Call) -> tuple[RemoteStatus, ...]:
@@ -69,7 +69,7 @@ def register_uploader_handlers(process: TiererProcess, tierer: Tierer) -> None:
     )
 
 
-def reasons(tierer: Tierer, part: PartitionId) -> tuple[Why | None, Why | None, Why | None]:
+def reasons(tierer: BaseTierer, part: PartitionId) -> tuple[Why | None, Why | None, Why | None]:
     """Why the next segment of *part* is not copied, the oldest local one is on the disk, the oldest remote one in the
     bucket. Raises Usage when nobody knows the partition."""
     state, catalog, now_ms = tierer.state, tierer.state.catalog, tierer.state.clock.now_ms()
@@ -102,7 +102,7 @@ def _with(dropped: str | None, why: Why | None) -> Why | None:
     return Why(reason="dropped", detail=dropped) if why is None else replace(why, detail=f"{why.detail}; {dropped}")
 
 
-def _trouble(tierer: Tierer) -> Waiting | None:
+def _trouble(tierer: BaseTierer) -> Waiting | None:
     """What keeps all evictions and deletes from being done."""
     why = tierer.retention.trouble()
     return None if why is None else Waiting(WaitReason.CLOCK if tierer.state.held else WaitReason.CLAIM, why)

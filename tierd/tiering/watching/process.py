@@ -73,7 +73,7 @@ class WatchModeHandlers:
 
     async def _plan_copy(self, request: m.PlanCopy, _: Call) -> VerbResult:
         await self._pipeline.look()
-        return await self._tierer.verbs.plan("copy", roll=request.roll)
+        return await self._tierer.verbs.plan_copy(roll=request.roll)
 
     async def _copy(self, request: m.Copy, call: Call) -> VerbResult:
         """Rescan the log directories first, so that the command includes segments that have just been closed."""

@@ -22,12 +22,12 @@ from tierd.remote.nodes import NodeReport, put_node
 from tierd.remote.open import Bucket
 from tierd.remote.view import Claim, ClaimState
 from tierd.tiering.archive.survey import Survey
+from tierd.tiering.base_tierer import BaseTierer
 from tierd.tiering.bucket_look import look_at_bucket, probe_bucket
 from tierd.tiering.catalog import Catalog
 from tierd.tiering.keys import check_keys
 from tierd.tiering.options import TiererOptions
 from tierd.tiering.runs import Run
-from tierd.tiering.tierer import Tierer
 from tierd.tiering.untouched import Untouched
 from tierd.tiering.watching.asking import Asking
 from tierd.tiering.watching.assigned_ids import IdResolver, load_assigned_ids
@@ -55,7 +55,7 @@ _TAIL_S = 0.1
 _REPORT_MS = 60_000
 
 
-class WatchTierer(Tierer):
+class WatchTierer(BaseTierer):
     """`enter` the bucket, and `follow` the broker; `schedule` begins what happens by the clock."""
 
     def __init__(

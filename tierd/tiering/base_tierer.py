@@ -29,7 +29,7 @@ from tierd.tiering.copying import Copying
 from tierd.tiering.dropping import Dropping
 from tierd.tiering.gaps import Gaps
 from tierd.tiering.integrity_checker import IntegrityChecker
-from tierd.tiering.jobs import Job, Jobs
+from tierd.tiering.jobs import Jobs
 from tierd.tiering.losses import Losses
 from tierd.tiering.options import TiererOptions
 from tierd.tiering.ownership import Ownership
@@ -81,9 +81,9 @@ class BaseTierer:
         )
         self._jobs = Jobs(lambda: self.state.stopping, fatal, self.state.failures)
         self._disk = disk or PosixDisk()
-        set_aside = SetAside(options.state_dir / SET_ASIDE, self._disk)
-        self.publisher = Publisher(self.state, set_aside, local.tombstone_written)
-        self.copying = Copying(self.state, self.publisher.is_told, self._copied, self._passed)
+        quarantine = SetAside(options.state_dir / SET_ASIDE, self._disk)
+        self.publisher = Publisher(self.state, quarantine, local.tombstone_written)
+        self.copying = Copying(self.state, self.publisher.is_told, self._on_uploaded, self._on_expired_before_upload)
         self.room = Room(options.disk_evict_bytes, clock, self._disk.free_bytes)
         self.integrity = IntegrityChecker(self.state, self.copying.wake)
         self.retention = Retention(self.state, self.publisher, self.integrity, self.room.scarce)
@@ -95,14 +95,14 @@ class BaseTierer:
         self.sweep = Sweep(self.state, self.retention.trouble)
         self.check = Check(self.state, self._disk, self.look_into)
         self._tasks: set[asyncio.Task[None]] = set()
-        self._pausing = asyncio.Lock()
+        self._pause_lock = asyncio.Lock()
         self.state.failures.add_source(self._retention_failures)
 
-    def schedule(self, *others: tuple[Job, int]) -> None:
-        """Begin what happens by the clock; *others* with the ms between their runs."""
+    def schedule(self) -> None:
+        """Start the periodic jobs."""
         options = self.state.options
         self._jobs.begin(
-            (self._look_at_owner, options.owner_interval_ms),
+            (self._verify_ownership, options.owner_interval_ms),
             (self.publisher.tick, options.remote.head_interval_ms),
             (self.retention.tick, options.retention_interval_ms),
             (self.delete_expired, options.delete_interval_ms),
@@ -110,45 +110,46 @@ class BaseTierer:
             (self.sweep.tick, options.sweep_look_ms),
             (self.check.tick, options.verify_look_ms),
             (self.dropping.tick, options.room_look_ms),
-            (self._look_at_settings, options.settings_look_ms),
-            *others,
+            (self._check_bucket_config, options.settings_look_ms),
         )
 
     def reconfigure(self, options: TiererOptions) -> None:
-        """What `config.reload` calls live counts from now on as *options* say; all else in them is as it was."""
+        """Apply reloaded settings. *options* differ from the current ones only in settings that can change at run
+        time."""
         self.state.options = options
         self.room.limit_bytes = options.disk_evict_bytes
         self.dropping.limit_bytes = options.disk_drop_bytes
 
-    async def _look_at_owner(self) -> None:
-        """An owner that has nothing to copy learns of a take-over, too: until then it takes records."""
+    async def _verify_ownership(self) -> None:
+        """Detect a takeover even while there is nothing to upload, because the broker accepts writes until it is
+        fenced."""
         await self.state.ownership.verify(self.state.options.owner_interval_ms // 2)
 
     async def delete_expired(self) -> None:
         await self.retention.deleting.tick()
         await self.reclaimer.tick()
 
-    async def _look_at_settings(self) -> None:
+    async def _check_bucket_config(self) -> None:
         if self.state.held:
             await look_at_settings(self.state)
 
-    def _copied(self, part: PartitionId) -> None:
+    def _on_uploaded(self, part: PartitionId) -> None:
         self._spawn(self.retention.after_copy(part))
 
-    def _passed(self, part: PartitionId) -> None:
+    def _on_expired_before_upload(self, part: PartitionId) -> None:
         self._spawn(self.retention.look_now(part))
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.ensure_future(work)
         self._tasks.add(task)
-        task.add_done_callback(self._task_done)
+        task.add_done_callback(self._on_task_done)
 
-    def _task_done(self, task: "asyncio.Task[None]") -> None:
+    def _on_task_done(self, task: "asyncio.Task[None]") -> None:
         self._tasks.discard(task)
         if task.cancelled():
             return
         if isinstance(error := task.exception(), DiskFull):
-            log.warning("what follows a change waits for room: %s", error)  # the jobs do it, too
+            log.warning("a background task failed for lack of disk space; a scheduled job repeats it: %s", error)
         elif isinstance(error, BUCKET_ERRORS):
             log.warning("a background task failed; a scheduled job repeats it: %s", error)
         else:
@@ -160,8 +161,10 @@ class BaseTierer:
             self._spawn(self.retention.look_now(part))
 
     def look_into(self, part: PartitionId, start: int, stop: int) -> int:
-        """Somebody found offsets [start, stop) damaged in the bucket: these segments are read now, and copied again
-        when they are. How many they are."""
+        """Check the segments of offsets [start, stop), which were reported corrupt, and upload the bad ones again.
+
+        Returns the number of segments. The check runs in the background.
+        """
         found = self.integrity.suspect_range(part, start, stop)
         if found:
             self._spawn(self.retention.look_now(part))
@@ -172,31 +175,38 @@ class BaseTierer:
             yield Failure(operation=Operation.RETENTION, error=f"evictions and deletes are suspended: {suspended}")
 
     async def pause(self, pause: Pause | None, *, dry: bool) -> Paused:
-        """Hold all copies, those under way too, or go on without *pause*; with *dry* only say what is. Raises DiskFull,
-        OSError."""
-        state = self.state
-        tiered = [part for part, view in state.views.items() if view.settings.remote_storage_enable]
-        waiting = [one for part in tiered for one in self.copying.uncopied(part)]
-        size_bytes, under_way = sum(one.size_bytes for one in waiting), self.copying.under_way
-        async with self._pausing:  # what is decided, written and remembered is the same, whoever else asks meanwhile
-            before = state.paused
+        """Suspend all uploads, including those in progress, or resume them if *pause* is None.
+
+        With *dry*, only report the effect. Raises DiskFull or OSError.
+        """
+        context = self.state
+        tiered = [part for part, view in context.views.items() if view.settings.remote_storage_enable]
+        waiting = [segment for part in tiered for segment in self.copying.uncopied(part)]
+        size_bytes, in_progress = sum(segment.size_bytes for segment in waiting), self.copying.under_way
+        async with (
+            self._pause_lock
+        ):  # keeps the pause file and the in-memory state consistent under concurrent requests
+            before = context.paused
             after = before if before is not None and pause is not None else pause
             if not dry and after != before:
-                path = state.options.state_dir / PAUSED
-                await state.blocking(lambda: keep_pause(path, after, self._disk))
-                state.paused = after
+                path = context.options.state_dir / PAUSED
+                await context.blocking(lambda: keep_pause(path, after, self._disk))
+                context.paused = after
                 self.copying.wake_all()
-        return Paused(before=before, after=after, segments=len(waiting), bytes=size_bytes, under_way=under_way)
+        return Paused(before=before, after=after, segments=len(waiting), bytes=size_bytes, under_way=in_progress)
 
     async def status(self) -> list[RemoteStatus]:
         return await statuses(self.state, self.copying, self.retention.trouble())
 
     def notes(self) -> list[str]:
-        """Sentences about the bucket, the disks and what waits."""
+        """Return the `tierd status` messages about the bucket, the disks and the upload backlog."""
         return sentences(self.state, self.copying, self.room, self.check.note())
 
     async def close(self) -> None:
-        """Give up uploads (their rows name what lies in the bucket) and let the store and the catalog go; once."""
+        """Abandon uploads and close the store and the catalog. Idempotent.
+
+        The catalog rows of abandoned uploads record the objects that they have left in the bucket.
+        """
         if self.state.stopping:
             return
         await self.publisher.last_words()

@@ -83,7 +83,7 @@ def forecast(prices: Prices, remote: Remote, found: Iterable[Found], assumed: As
     for index, partition in enumerate(partitions):
         by_topic.setdefault(partition.topic, []).append(index)
     topics = [
-        _estimate_topic(prices, remote, [(partitions[at], rates[at]) for at in indexes], assumed)
+        _estimate_topic(prices, remote, [(partitions[index], rates[index]) for index in indexes], assumed)
         for _, indexes in sorted(by_topic.items())
     ]
     fixed = Counter(ListObjectsV2=MONTH_MS // OWNER_LOOK_MS)

@@ -46,7 +46,7 @@ def check_copy(bucket: Bucket, archive_id: Uuid, catalogs: Sequence[Catalog], *,
         for catalog in catalogs:
             check = partial(_partition_problems, bucket, catalog, Losses(catalog), is_owner=is_owner)
             problems += [problem for found in pool.map(check, catalog.partitions()) for problem in found]
-            topics = [one for one in catalog.topics() if not catalog.is_dirty(one.topic_id)]
+            topics = [topic for topic in catalog.topics() if not catalog.is_dirty(topic.topic_id)]
             problems += filter(None, pool.map(partial(_topic_problem, bucket, is_owner=is_owner), topics))
     live = [row for row in catalogs[0].in_state(CopyState.COPY_FINISHED) if row.released_ms is None]
     size_bytes = sum(row.remote.size_bytes for row in live)

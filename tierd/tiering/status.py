@@ -1,4 +1,4 @@
-"""What `tierd status` hears of the tierer: a row for each partition, and sentences about bucket and disks."""
+"""The tierer's part of `tierd status`: a row for each partition, and messages about the bucket and the disks."""
 
 import asyncio
 from pathlib import Path
@@ -11,48 +11,47 @@ from tierd.tiering.dropping import notes
 from tierd.tiering.room import Room
 from tierd.tiering.state import TierState
 
-_A_TURN = 50
-"""Partitions that are looked at before others get their turn."""
+_YIELD_EVERY = 50
+"""The number of partitions to process before yielding to the event loop."""
 
 
-async def statuses(state: TierState, copying: Copying, trouble: str | None) -> list[RemoteStatus]:
-    """*trouble*: why nothing is evicted or deleted now."""
+async def statuses(context: TierState, scheduler: Copying, blocking_reason: str | None) -> list[RemoteStatus]:
+    """Return the upload status of each partition. *blocking_reason* says why evictions and deletes are suspended."""
     rows = []
-    for row in state.catalog.partitions():
-        waiting = copying.waiting(row.part) if row.part in state.views else None
-        if waiting is None and trouble is not None:
-            waiting = Waiting(
-                WaitReason.CLOCK if state.held else WaitReason.CLAIM, f"evictions and deletes wait: {trouble}"
-            )
-        oldest_ms = _oldest_ms(state, copying, row.part)
-        rows.append(RemoteStatus(remote=state.remote(row.part), oldest_uncopied_ms=oldest_ms, waiting=waiting))
-        if len(rows) % _A_TURN == 0:
+    for row in context.catalog.partitions():
+        waiting = scheduler.waiting(row.part) if row.part in context.views else None
+        if waiting is None and blocking_reason is not None:
+            reason = WaitReason.CLOCK if context.held else WaitReason.CLAIM
+            waiting = Waiting(reason, f"evictions and deletes are suspended: {blocking_reason}")
+        oldest_ms = _oldest_age_ms(context, scheduler, row.part)
+        rows.append(RemoteStatus(remote=context.remote(row.part), oldest_uncopied_ms=oldest_ms, waiting=waiting))
+        if len(rows) % _YIELD_EVERY == 0:
             await asyncio.sleep(0)
     return rows
 
 
-def _oldest_ms(state: TierState, copying: Copying, part: PartitionId) -> int | None:
-    """Age of the oldest data that is not in the bucket; None when all of it is."""
-    view = state.views.get(part)
+def _oldest_age_ms(context: TierState, scheduler: Copying, part: PartitionId) -> int | None:
+    """Return the age of the oldest record that is not uploaded, or None if there is none."""
+    view = context.views.get(part)
     if view is None or not view.settings.remote_storage_enable:
         return None
-    closed = copying.uncopied(part)
+    closed = scheduler.uncopied(part)
     since_ms = closed[0].append_ms if closed else view.active_append_ms
-    return None if since_ms is None else max(0, state.clock.now_ms() - since_ms)
+    return None if since_ms is None else max(0, context.clock.now_ms() - since_ms)
 
 
-def sentences(state: TierState, copying: Copying, room: Room, checked: str | None) -> list[str]:
-    """What is to be said beside the partitions' rows; *checked*: of the scheduled look at the bucket."""
+def sentences(context: TierState, scheduler: Copying, disk_space: Room, verify_note: str | None) -> list[str]:
+    """Return the messages that are not about one partition. *verify_note* is that of the scheduled verification."""
     waiting: dict[Path, list[tuple[str, SegmentView]]] = {}
-    for part, view in state.views.items():
-        here = waiting.setdefault(view.directory.parent, [])
-        if view.settings.remote_storage_enable and room.scarce(view.directory.parent):
-            here += [(str(view.name), one) for one in copying.uncopied(part)]
-    said = [room.note(path, backlog) for path, backlog in waiting.items()]
-    paused = None if state.paused is None else str(state.paused)
+    for part, view in context.views.items():
+        segments = waiting.setdefault(view.directory.parent, [])
+        if view.settings.remote_storage_enable and disk_space.scarce(view.directory.parent):
+            segments += [(str(view.name), entry) for entry in scheduler.uncopied(part)]
+    disk_notes = [disk_space.note(path, backlog) for path, backlog in waiting.items()]
+    paused = None if context.paused is None else str(context.paused)
     return [
-        *state.notes,
-        *state.set_there,
-        *notes(state),
-        *(one for one in (*said, checked, paused) if one is not None),
+        *context.notes,
+        *context.set_there,
+        *notes(context),
+        *(entry for entry in (*disk_notes, verify_note, paused) if entry is not None),
     ]

@@ -31,105 +31,108 @@ _FILE_OPERATIONS = {Series.GROUPS: Operation.GROUP_FILE, Series.ACCESS: Operatio
 class Tierer(BaseTierer):
     """Call `open` once, then report changes. `tierd import` also uses this class, without a broker."""
 
-    _claiming: Claiming | None = None
+    _claim_acquirer: Claiming | None = None
 
     @cached_property
-    def _files(self) -> dict[Series, NumberedFiles]:
+    def _backup_writers(self) -> dict[Series, NumberedFiles]:
         return {series: NumberedFiles(self.state.bucket, series, self.state.now_ms) for series in Series}
 
     # --- startup ------------------------------------------------------------------------------------------------------
     async def open(self, request: OpenRequest) -> OpenReport:
-        """Steps 5 of the start. Raises StartRefused; a silent bucket gives a pending claim."""
-        state, options = self.state, self.state.options
-        state.failures.add_source(self._backup_failures)
-        check_keys(state.catalog, state.bucket.ring)
+        """Reconcile the catalog with the bucket and claim it.
+
+        Raises StartRefused. If the bucket is unreachable, returns with the claim pending.
+        """
+        context, options = self.state, self.state.options
+        context.failures.add_source(self._backup_failures)
+        check_keys(context.catalog, context.bucket.ring)
         for topic in request.topics:
-            if not state.catalog.set_topic(topic) and topic.deleted_ms is not None:
-                state.local.tombstone_written(topic.topic_id)  # the run that wrote it ended before it could say so
+            if not context.catalog.set_topic(topic) and topic.deleted_ms is not None:
+                context.local.tombstone_written(topic.topic_id)  # the previous run exited before it could report this
         for view in request.views:
-            state.views.put(view)
-        survey = Survey(state.bucket, state.catalog, state.clock, Pulse(state.clock), options.settle_ms)
-        self._claiming = Claiming(
-            survey,
+            context.views.put(view)
+        reconciler = Survey(context.bucket, context.catalog, context.clock, Pulse(context.clock), options.settle_ms)
+        self._claim_acquirer = Claiming(
+            reconciler,
             request,
             silence_ms=options.silence_ms,
             retry_ms=options.retry_ms,
-            blocking=state.blocking,
-            on_settled=self._settled,
-            on_error=lambda error, epoch: state.claim_status.record_failure(state.bucket.url, error, epoch),
+            blocking=context.blocking,
+            on_settled=self._on_claim_result,
+            on_error=lambda error, epoch: context.claim_status.record_failure(context.bucket.url, error, epoch),
         )
         try:
-            taken = await self._claiming.begin()
+            result = await self._claim_acquirer.begin()
         except (CorruptFile, RequestRefused) as error:
-            raise StartRefused(f"{state.bucket.url}: what makes it an archive cannot be read: {error}") from error
-        if taken.surveyed is not None:
-            check_keys(state.catalog, state.bucket.ring)  # of what was taken in, too
-        state.claim_status.claim = taken.claim  # the report tells it
-        self._settled(taken)
-        if taken.surveyed is not None:  # before anybody hears that offsets are lost
-            await self._commit_again(taken.surveyed)
-        rows = state.catalog.partitions()
-        known = topics_there(state.catalog) if request.lost_host else state.catalog.topics()
-        topics = tuple(known) if taken.surveyed is not None else ()
-        pending = taken.claim.state is not ClaimState.HELD
-        archive_id = state.catalog.get(ARCHIVE)
+            raise StartRefused(f"cannot read the archive metadata in {context.bucket.url}: {error}") from error
+        if result.surveyed is not None:
+            check_keys(context.catalog, context.bucket.ring)  # again, for the segments just loaded from the bucket
+        context.claim_status.claim = result.claim  # without a notification, because the report contains the claim
+        self._on_claim_result(result)
+        if result.surveyed is not None:  # repair what is possible before reporting offsets as lost
+            await self._repair_manifests(result.surveyed)
+        rows = context.catalog.partitions()
+        known = topics_there(context.catalog) if request.lost_host else context.catalog.topics()
+        topics = tuple(known) if result.surveyed is not None else ()
+        pending = result.claim.state is not ClaimState.HELD
+        archive_id = context.catalog.get(ARCHIVE)
         return OpenReport(
-            claim=taken.claim,
-            remotes={row.part: state.remote(row.part) for row in rows},
+            claim=result.claim,
+            remotes={row.part: context.remote(row.part) for row in rows},
             topics=topics,
-            waiting=taken.run.waiting if pending else (),
-            outside=taken.surveyed.outside if taken.surveyed is not None else (),
+            waiting=result.run.waiting if pending else (),
+            outside=result.surveyed.outside if result.surveyed is not None else (),
             archive_id=None if archive_id is None else Uuid.parse(archive_id),
-            claimed_ms=taken.surveyed.claimed_ms if taken.surveyed is not None else None,
+            claimed_ms=result.surveyed.claimed_ms if result.surveyed is not None else None,
         )
 
-    def _settled(self, taken: Taken) -> None:
-        """The claim is decided, now or after a silence of the bucket."""
-        state = self.state
-        state.claim_status.run = taken.run
-        for part in taken.run.waiting if taken.claim.state is ClaimState.HELD else ():
-            state.tell(part)  # before the claim: with it the broker begins them, behind what the bucket has
-        state.claim_status.update(taken.claim)
-        if taken.claim.state is not ClaimState.HELD:
+    def _on_claim_result(self, result: Taken) -> None:
+        """Apply the result of a claim attempt, either at startup or when the bucket has become reachable."""
+        context = self.state
+        context.claim_status.run = result.run
+        for part in result.run.waiting if result.claim.state is ClaimState.HELD else ():
+            context.tell(part)  # before the claim, on which the broker starts these logs at the remote end offset
+        context.claim_status.update(result.claim)
+        if result.claim.state is not ClaimState.HELD:
             return
-        if taken.surveyed is not None and taken.surveyed.losers:
-            due_ms = state.now_ms() + state.options.age_guard_ms
-            state.catalog.deleting(*taken.surveyed.losers, due_ms=due_ms)
-        self._bury()
-        if taken.surveyed is not None:
-            state.rotten.update(taken.surveyed.rotten)
-            self._note_losses(taken.surveyed)
-        for topic in taken.surveyed.newer if taken.surveyed is not None else ():
-            state.catalog.adopt_topic(topic)
-            self._drop_views(topic.topic_id)  # with the older settings; the broker tells them again with these
-            state.local.topic_is_newer(topic.topic_id, topic.config)
-        for view in state.views.values():
+        if result.surveyed is not None and result.surveyed.losers:
+            due_ms = context.now_ms() + context.options.age_guard_ms
+            context.catalog.deleting(*result.surveyed.losers, due_ms=due_ms)
+        self._apply_topic_tombstones()
+        if result.surveyed is not None:
+            context.rotten.update(result.surveyed.rotten)
+            self._record_losses(result.surveyed)
+        for topic in result.surveyed.newer if result.surveyed is not None else ():
+            context.catalog.adopt_topic(topic)
+            self._drop_views(topic.topic_id)  # they have the old settings; the broker resends them
+            context.local.topic_is_newer(topic.topic_id, topic.config)
+        for view in context.views.values():
             if view.settings.remote_storage_enable:
-                self._know(view)
-        if state.bucket.url.startswith("s3:"):  # what a directory can do is known
+                self._record_partition(view)
+        if context.bucket.url.startswith("s3:"):  # only S3 servers need to be probed
             self._spawn(look_at_bucket(self.state))
         self.copying.wake_all()
 
-    async def _commit_again(self, surveyed: Surveyed) -> None:
-        for one in surveyed.faulty:
-            view = self.state.views.get(one.row.remote.part)
-            if view is not None and await self.integrity.repair_manifest(view, one.row, one.why):
-                self.state.losses.mended(view.id, [one.row])
+    async def _repair_manifests(self, reconciliation: Surveyed) -> None:
+        for segment in reconciliation.faulty:
+            view = self.state.views.get(segment.row.remote.part)
+            if view is not None and await self.integrity.repair_manifest(view, segment.row, segment.why):
+                self.state.losses.mended(view.id, [segment.row])
 
-    def _note_losses(self, surveyed: Surveyed) -> None:
-        """A look at the whole bucket has shown segments that are not whole. Of those that do not count nobody cares."""
+    def _record_losses(self, reconciliation: Surveyed) -> None:
+        """Record the incomplete segments that the startup scan found. Superseded segments are not losses."""
         losses = self.state.losses
-        for loser in surveyed.losers:
-            losses.mended(loser.remote.part, [loser])
-        for one in surveyed.faulty:
-            part, segment_id = one.row.remote.part, one.row.remote.segment_id
+        for superseded in reconciliation.losers:
+            losses.mended(superseded.remote.part, [superseded])
+        for segment in reconciliation.faulty:
+            part, segment_id = segment.row.remote.part, segment.row.remote.segment_id
             if part in self.state.views:
-                losses.note(part, self.state.views.name_of(part), [one.row], {segment_id: one.why})
+                losses.note(part, self.state.views.name_of(part), [segment.row], {segment_id: segment.why})
 
-    def _bury(self) -> None:
-        """Topics that the broker has though the bucket says they are deleted: its registry is an older one."""
-        buried = {topic.topic_id for topic in self.state.catalog.topics() if topic.deleted_ms is not None}
-        for topic_id in buried & {part.topic_id for part in self.state.views}:
+    def _apply_topic_tombstones(self) -> None:
+        """Delete the broker's topics that have a tombstone in the bucket. They exist if the registry is out of date."""
+        deleted = {topic.topic_id for topic in self.state.catalog.topics() if topic.deleted_ms is not None}
+        for topic_id in deleted & {part.topic_id for part in self.state.views}:
             self._drop_views(topic_id)
             self.state.local.tombstone_written(topic_id)
 
@@ -139,24 +142,24 @@ class Tierer(BaseTierer):
             self.copying.forget(part)
 
     async def _on_stopping(self) -> None:
-        if self._claiming is not None:
-            await self._claiming.close()
+        if self._claim_acquirer is not None:
+            await self._claim_acquirer.close()
 
     # --- changes reported by the broker -------------------------------------------------------------------------------
     def partition_changed(self, view: PartitionView) -> None:
         self.dropping.leaving.changed(self.state.views.get(view.id), view)
         self.state.views.put(view)
         if view.settings.remote_storage_enable:
-            self._know(view)
+            self._record_partition(view)
         self.copying.wake(view.id)
         if self.retention.has_lost(view):
             self._spawn(self.retention.look_now(view.id))
 
-    def _know(self, view: PartitionView) -> None:
+    def _record_partition(self, view: PartitionView) -> None:
         row = self.state.catalog.partition(view.id)
         run = self.state.claim_status.run
         if row is None and not self.state.held and run is not None and view.id in run.waiting:
-            return  # a row would say that the catalog knows how far the bucket is
+            return  # a row would imply that the catalog knows the remote end offset
         delay_ms = view.settings.tierd_delete_delay_ms
         if row is None or (row.topic, row.delete_delay_ms) != (view.name.topic, delay_ms):
             self.state.catalog.know(view.id, view.name.topic, delay_ms)
@@ -164,7 +167,7 @@ class Tierer(BaseTierer):
             self.retention.log_start_is(view.id, view.log_start)
 
     def topic_changed(self, topic: TopicState) -> None:
-        """Also tells again, after a restart, what the bucket has already."""
+        """Record a topic's context. For a deleted topic whose tombstone is already in the bucket, confirm that again."""
         dirty = self.state.catalog.set_topic(topic)
         if topic.deleted_ms is None:
             return
@@ -174,43 +177,45 @@ class Tierer(BaseTierer):
 
     # --- requests from the broker -------------------------------------------------------------------------------------
     async def publish_head(self, part: PartitionId) -> None:
-        """Write the head now. Raises RemoteUnavailable when that cannot be (yet)."""
+        """Write the partition's head now. Raises RemoteUnavailable if that is not possible yet."""
         if not await self.state.ownership.verify() or not await self.publisher.heads([part]):
-            why = (
+            cause = (
                 self.state.claim.detail
                 or self.state.claim_status.verify_error
                 or self.publisher.last_error
                 or "try again"
             )
-            raise RemoteUnavailable(f"the head of {self.state.views.name_of(part)} could not be written: {why}")
+            raise RemoteUnavailable(f"cannot write the head of {self.state.views.name_of(part)}: {cause}")
 
     async def keep_file(self, series: Series, raw: bytes) -> None:
-        """Write the next file of a series. Raises RemoteUnavailable when that cannot be (yet)."""
+        """Write the next group offset or ACL backup. Raises RemoteUnavailable if that is not possible yet."""
         if not await self.state.ownership.verify():
-            raise RemoteUnavailable(f"tierd/{series}/ could not be written: {self.state.claim_status.why_not_owned}")
+            raise RemoteUnavailable(
+                f"cannot write to tierd/{series}/ in the bucket: {self.state.claim_status.why_not_owned}"
+            )
         epoch = self.state.claim.epoch
         try:
-            await self.state.blocking(lambda: self._files[series].keep(raw, epoch))
+            await self.state.blocking(lambda: self._backup_writers[series].keep(raw, epoch))
         except BUCKET_ERRORS as error:
             self.state.failures.failed(_FILE_OPERATIONS[series], error)
             raise
         self.state.failures.succeeded(_FILE_OPERATIONS[series])
 
     async def kept_file(self, series: Series) -> bytes | None:
-        """The newest file of a series. Raises CorruptFile, RemoteUnavailable."""
+        """Return the newest group offset or ACL backup. Raises CorruptFile or RemoteUnavailable."""
         newest = newest_groups if series is Series.GROUPS else newest_access
         return await self.state.blocking(lambda: newest(self.state.bucket))
 
     async def seed(self, part: PartitionId) -> Seed:
-        """Snapshot and epochs at the copied end. Raises RemoteUnavailable."""
+        """Return the producer snapshot and leader epochs at the remote end offset. Raises RemoteUnavailable."""
         segments = [row.remote for row in self.state.catalog.segments(part, CopyState.COPY_FINISHED)]
         try:
             return await self.state.blocking(lambda: seed_of(self.state.bucket, segments))
         except ObjectArchived as error:
-            log.error("earlier producers are not known, and count as new ones: %s", error)
+            log.error("cannot restore the producer state; existing producers are treated as new ones: %s", error)
             return seed_from((), segments)
 
     def _backup_failures(self) -> Iterator[Failure]:
-        for files in self._files.values():
+        for files in self._backup_writers.values():
             if files.delete_error is not None:
                 yield Failure(operation=Operation.DELETE, error=str(files.delete_error))

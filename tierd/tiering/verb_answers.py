@@ -20,19 +20,21 @@ from tierd.tiering.why import Why, why_local, why_remote, why_uncopied
 
 
 def register_uploader_handlers(process: TiererProcess, tierer: BaseTierer) -> None:
-    state = tierer.state
+    context = tierer.state
 
     async def get_status(request: m.GetStatus, _: Call) -> tuple[RemoteStatus, ...]:
         return tuple(await tierer.status())
 
     async def get_conditions(request: m.GetConditions, _: Call) -> m.Conditions:
-        return m.Conditions(tuple(tierer.notes()), tuple(await state.blocking(state.refusals.known)))
+        return m.Conditions(tuple(tierer.notes()), tuple(await context.blocking(context.refusals.known)))
 
     async def get_stored(request: m.GetStored, _: Call) -> tuple[StoredRow, ...]:
-        return tuple(StoredRow(*row) for row in await state.blocking(state.catalog.stored))
+        return tuple(StoredRow(*row) for row in await context.blocking(context.catalog.stored))
 
     async def check_name(request: m.CheckTopicName, _: Call) -> str | None:
-        return await state.blocking(lambda: check_topic_name(state.bucket.store, state.bucket.keys, request.topic))
+        return await context.blocking(
+            lambda: check_topic_name(context.bucket.store, context.bucket.keys, request.topic)
+        )
 
     async def preview_retention(request: m.PreviewRetention, _: Call) -> m.RetentionPreview:
         previews = await tierer.retention.outlooks(request.within_ms, request.topic)
@@ -47,14 +49,14 @@ def register_uploader_handlers(process: TiererProcess, tierer: BaseTierer) -> No
         )
 
     def add_health(health: m.Health) -> m.Health:
-        return replace(health, paused=state.paused is not None, failures=tuple(summarize(state.failures.current())))
+        return replace(health, paused=context.paused is not None, failures=tuple(summarize(context.failures.current())))
 
     process.health_hooks.append(add_health)
     process.reconfigure_hooks.append(tierer.reconfigure)
     process.rpc.register(
         m.GetStatus.handled_by(get_status),
         m.GetConditions.handled_by(get_conditions),
-        m.GetFailures.handled_by(lambda *_: tuple(state.failures.current())),
+        m.GetFailures.handled_by(lambda *_: tuple(context.failures.current())),
         m.GetStored.handled_by(get_stored),
         m.CheckTopicName.handled_by(check_name),
         m.PreviewRetention.handled_by(preview_retention),
@@ -70,39 +72,38 @@ def register_uploader_handlers(process: TiererProcess, tierer: BaseTierer) -> No
 
 
 def reasons(tierer: BaseTierer, part: PartitionId) -> tuple[Why | None, Why | None, Why | None]:
-    """Why the next segment of *part* is not copied, the oldest local one is on the disk, the oldest remote one in the
-    bucket. Raises Usage when nobody knows the partition."""
-    state, catalog, now_ms = tierer.state, tierer.state.catalog, tierer.state.clock.now_ms()
-    view, row = state.views.get(part), catalog.partition(part)
+    """Return the three fields of `Explanations` for a partition. Raises UsageError if the partition is unknown."""
+    context, catalog, now_ms = tierer.state, tierer.state.catalog, tierer.state.clock.now_ms()
+    view, row = context.views.get(part), catalog.partition(part)
     if view is None and row is None:
-        raise Usage("the tierer knows nothing of this partition")
-    trouble = _trouble(tierer)
+        raise Usage("this partition is not known to the tierer yet; try again shortly")
+    blocked = _retention_blocker(tierer)
     copy = local = None
     if view is not None:
         waiting = tierer.copying.waiting(part)
-        copy = _with(note(state, part), why_uncopied(view, waiting, tierer.copying.uncopied(part)))
-        lost = {loss.segment_id for loss in state.losses.of(part)}
-        committed = [(one.base, one.next_base) for one in ahead.copies(catalog, view, lost)]
-        local = why_local(view, committed, now_ms=now_ms, trouble=trouble, waiting=waiting)
+        copy = _add_dropped_note(note(context, part), why_uncopied(view, waiting, tierer.copying.uncopied(part)))
+        lost = {loss.segment_id for loss in context.losses.of(part)}
+        committed = [(segment.base, segment.next_base) for segment in ahead.copies(catalog, view, lost)]
+        local = why_local(view, committed, now_ms=now_ms, trouble=blocked, waiting=waiting)
     remote = why_remote(
         view,
         catalog.segments(part),
         now_ms=now_ms,
-        bucket_ms=state.now_ms(),
+        bucket_ms=context.now_ms(),
         delay_ms=ahead.delay_of(row),
-        trouble=trouble,
+        trouble=blocked,
     )
     return copy, local, remote
 
 
-def _with(dropped: str | None, why: Why | None) -> Why | None:
-    """What will never be copied is said beside what waits for it."""
+def _add_dropped_note(dropped: str | None, why: Why | None) -> Why | None:
+    """Add the description of segments that were dropped before upload to the explanation of the next upload."""
     if dropped is None:
         return why
     return Why(reason="dropped", detail=dropped) if why is None else replace(why, detail=f"{why.detail}; {dropped}")
 
 
-def _trouble(tierer: BaseTierer) -> Waiting | None:
-    """What keeps all evictions and deletes from being done."""
-    why = tierer.retention.trouble()
-    return None if why is None else Waiting(WaitReason.CLOCK if tierer.state.held else WaitReason.CLAIM, why)
+def _retention_blocker(tierer: BaseTierer) -> Waiting | None:
+    """Return the condition that suspends all evictions and deletes, if there is one."""
+    detail = tierer.retention.trouble()
+    return None if detail is None else Waiting(WaitReason.CLOCK if tierer.state.held else WaitReason.CLAIM, detail)

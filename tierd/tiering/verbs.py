@@ -13,14 +13,14 @@ from tierd.remote.view import Claim, ClaimState, Waiting
 class Outcome(StrEnum):
     DONE = "done"
     PINNED = "pinned"
-    """Something may not be copied now and will not be soon: an open transaction, copying switched off."""
+    """Some segments cannot be uploaded for now, for example because of an open transaction or a pause."""
     UNAVAILABLE = "unavailable"
-    """The bucket does not answer, or this run's claim on it is still pending."""
+    """The bucket is unreachable, or the claim is still pending."""
     LOST = "lost"
-    """Another run has the bucket."""
+    """Fenced: another instance has claimed the bucket."""
     TIMEOUT = "timeout"
     FAILED = "failed"
-    """A local segment is broken or unreadable, or the clock is not to be trusted."""
+    """For example, a local segment is corrupt or unreadable, or the local clock is wrong."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +33,7 @@ class VerbProgress:
 
 @dataclass(frozen=True, slots=True)
 class VerbRow:
-    """A partition that the verb left with work undone, and why."""
+    """A partition for which the command left work undone, and the reason."""
 
     part: PartitionId
     topic: str
@@ -43,7 +43,7 @@ class VerbRow:
 
 @dataclass(frozen=True, slots=True)
 class PlannedRow:
-    """What the verb would do with a partition: segments over offsets [start, stop)."""
+    """The segments of a partition, covering offsets [start, stop), that a dry run would act on."""
 
     part: PartitionId
     topic: str
@@ -55,16 +55,16 @@ class PlannedRow:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class KeyUse:
-    """One key, and what is encrypted under it."""
+    """An encryption key and the amount of data that is encrypted with it."""
 
     key_id: str
     file: str | None
-    """None: the ring lacks it."""
+    """None if the key is not in the key ring."""
     active: bool
-    """New segments are encrypted under it."""
+    """New segments are encrypted with this key."""
     segments: int
     bytes: int
-    """Of their `.log` objects."""
+    """The total size of the segments' `.log` objects."""
     complete: bool = True
     """False if the catalog may lack segments of the bucket: `segments` is then only a lower bound."""
 
@@ -74,13 +74,13 @@ class VerbResult:
     outcome: Outcome
     detail: str = ""
     segments: int = 0
-    """Done by this verb, or beside it while it ran."""
+    """The segments processed while the command ran, including those processed in the background."""
     bytes: int = 0
     left: tuple[VerbRow, ...] = ()
     planned: tuple[PlannedRow, ...] = ()
-    """Of a dry run; `segments` and `bytes` are its sums then."""
+    """Set by a dry run, in which `segments` and `bytes` are the totals of these rows."""
     failures: tuple[Failure, ...] = ()
-    """Of `copy --wait`: all archiving failures when it ended, including those that do not affect the outcome."""
+    """Set by `copy --wait`: all archiving failures at its end, including those that do not affect the outcome."""
 
 
 Report = Callable[[VerbProgress], None]
@@ -100,7 +100,7 @@ def with_failures(result: VerbResult, failures: Sequence[Failure]) -> VerbResult
 
 
 def unclaimed(claim: Claim) -> VerbResult | None:
-    """Why a verb must not write to the bucket; None while the claim is held."""
+    """Return the result for a command that cannot run because the claim is not held, or None if it is held."""
     if claim.state is ClaimState.HELD:
         return None
     outcome = Outcome.LOST if claim.state is ClaimState.LOST else Outcome.UNAVAILABLE

@@ -1,6 +1,7 @@
-"""The tierer beside a Kafka broker: `Tierer` for what this broker leads, fed by looks at its directories and cluster.
+"""The tierer of watch mode: uploads the partitions that the Kafka broker leads. Event loop thread only.
 
-Loop thread only. (remote/LAYOUT.md, "Beside a Kafka cluster")
+It learns of segments by scanning the broker's log directories and querying the cluster. remote/LAYOUT.md describes how
+the instances of one cluster share a bucket.
 """
 
 import asyncio
@@ -49,14 +50,14 @@ from tierd.tiering.watching.values import Ends
 
 log = logging.getLogger(__name__)
 
-_ASIDE = 4
-"""Threads: one each for the disk, the cluster, the live ends and a verb."""
-_TAIL_S = 0.1
-_REPORT_MS = 60_000
+_THREADS = 4
+"""One thread each for disk scans, cluster queries, end offset polling and admin commands."""
+_TAIL_POLL_S = 0.1
+_REPORT_INTERVAL_MS = 60_000
 
 
 class WatchTierer(BaseTierer):
-    """`enter` the bucket, and `follow` the broker; `schedule` begins what happens by the clock."""
+    """Call `join_archive` and `schedule` once, and keep `run_pipeline` and `poll_tailed` running."""
 
     def __init__(
         self,
@@ -71,7 +72,7 @@ class WatchTierer(BaseTierer):
         forget: Callable[[Uuid], None],
         fatal: Callable[[BaseException], None] | None = None,
     ) -> None:
-        """*survey*: what the bucket has of all partitions; somebody else keeps it looking."""
+        """*survey* describes all partitions in the bucket. The caller keeps it up to date."""
         super().__init__(
             options,
             clock,
@@ -85,16 +86,16 @@ class WatchTierer(BaseTierer):
         )
         assert options.watch is not None
         self.state.node = options.node_id
-        self._aside = ThreadPoolExecutor(_ASIDE, "watch")
-        known, given_up = Known(options.node_id, options.watch.compacted, options.watch.wants), GivenUp(catalog)
-        known.assigned_ids = load_assigned_ids(catalog)
-        ids = IdResolver(self.state, known, beside.log_dirs, survey)
-        asking = Asking(known, beside.cluster, self._aside)
+        self._watch_threads = ThreadPoolExecutor(_THREADS, "watch")
+        broker, dropped = Known(options.node_id, options.watch.compacted, options.watch.wants), GivenUp(catalog)
+        broker.assigned_ids = load_assigned_ids(catalog)
+        ids = IdResolver(self.state, broker, beside.log_dirs, survey)
+        poller = Asking(broker, beside.cluster, self._watch_threads)
         self.keeping = Keeping(
             self.state,
-            known,
+            broker,
             beside.log_dirs,
-            given_up,
+            dropped,
             options.watch.pin_max_bytes,
             survey.settled,
             options.watch.is_vouched_for,
@@ -103,8 +104,8 @@ class WatchTierer(BaseTierer):
         self.leading = Leading(
             self.state,
             self.state.ownership,
-            known,
-            asking.book.known,
+            broker,
+            poller.book.known,
             self.keeping.pins,
             self.keeping.is_checked,
             survey,
@@ -112,85 +113,89 @@ class WatchTierer(BaseTierer):
             self.copying,
             ids.is_confirmed,
         )
-        unarchived = UnarchivedPartitions(clock, known, self.keeping, asking, ids, self.leading)
+        unarchived = UnarchivedPartitions(clock, broker, self.keeping, poller, ids, self.leading)
         self.state.failures.add_source(unarchived.list_failures)
-        filling = Filling(self.state, known, self.keeping.pins, given_up, survey, self._filler)
-        self.following = Following(known, self.keeping, asking, self.leading, filling, ids, unarchived)
-        self.gaps = FleetGaps(self.state, self.copying, self.publisher, survey, self._filler)
-        for row in catalog.partitions():  # others may have led them since
+        gap_filler = Filling(self.state, broker, self.keeping.pins, dropped, survey, self._create_gap_filler)
+        self.following = Following(broker, self.keeping, poller, self.leading, gap_filler, ids, unarchived)
+        self.gaps = FleetGaps(self.state, self.copying, self.publisher, survey, self._create_gap_filler)
+        for row in catalog.partitions():  # other brokers may have led these partitions since the last run
             catalog.forget(row.part)
-        self._reported: tuple[int, object] = (0, None)
+        self._last_report: tuple[int, object] = (0, None)
         self._tailed: tuple[PartitionId, ...] = ()
-        self._some_tailed = asyncio.Event()
-        self._pace = Pace()
-        self._failing = Doubling()
+        self._has_tailed = asyncio.Event()
+        self._upload_rate = Pace()
+        self._log_throttle = Doubling()
 
     async def enter(self) -> None:
-        """Begin to write to the bucket. Nothing is copied before.
+        """Check the bucket and enable writes to it. Nothing is uploaded before this has succeeded.
 
-        Raises StartRefused, RemoteUnavailable, ClusterSilent.
+        Raises StartRefused, RemoteUnavailable or ClusterUnavailable.
         """
-        state = self.state
-        check_keys(state.catalog, state.bucket.ring)
-        state.claim_status.run = Run(epoch=0, incarnation=Uuid(os.urandom(16)), topics=(), held=True)
-        if state.bucket.url.startswith("s3:") and not await probe_bucket(state):
+        context = self.state
+        check_keys(context.catalog, context.bucket.ring)
+        context.claim_status.run = Run(epoch=0, incarnation=Uuid(os.urandom(16)), topics=(), held=True)
+        if context.bucket.url.startswith("s3:") and not await probe_bucket(context):
             raise StartRefused(
-                f"{state.bucket.url} has no conditional writes (If-Match, If-None-Match): the tierds of a cluster would"
-                " write over each other's heads. Use a server that has them"
+                f"{context.bucket.url} does not support conditional writes (If-Match, If-None-Match), so the tierd "
+                "instances of a cluster would overwrite each other's partition heads; use an object store that "
+                "supports them"
             )
-        asking, log_dirs = self.following.asking, self.keeping.log_dirs
-        log_dirs.cluster_id = cluster_id = log_dirs.cluster_id or await asking.aside(asking.cluster.fetch_cluster_id)
-        await state.blocking(lambda: enter(state.bucket, state.catalog, cluster_id, state.clock.now_ms()))
-        state.claim_status.update(Claim(state=ClaimState.HELD, epoch=0))
-        if state.bucket.url.startswith("s3:"):
-            self._spawn(look_at_bucket(state))
+        poller, log_dirs = self.following.asking, self.keeping.log_dirs
+        log_dirs.cluster_id = cluster_id = log_dirs.cluster_id or await poller.aside(poller.cluster.fetch_cluster_id)
+        await context.blocking(lambda: enter(context.bucket, context.catalog, cluster_id, context.clock.now_ms()))
+        # Watch mode has no claim on the whole bucket. HELD only enables writes; leader epochs do the fencing.
+        context.claim_status.update(Claim(state=ClaimState.HELD, epoch=0))
+        if context.bucket.url.startswith("s3:"):
+            self._spawn(look_at_bucket(context))
 
     async def follow(self) -> None:
-        """Look again and again until it is cancelled. Raises what nobody expected."""
+        """Scan the log directories repeatedly until cancelled. Only unexpected errors are raised."""
         assert self.state.options.watch is not None
-        longest_s = self.state.options.watch.rescan_ms / 1000
-        hints = Hints(self.keeping.pins.places)
-        await hints.start()
+        rescan_s = self.state.options.watch.rescan_ms / 1000
+        trigger = Hints(self.keeping.pins.places)
+        await trigger.start()
         try:
-            await self.following.run(lambda: hints.wait(longest_s), self._report)
+            await self.following.run(lambda: trigger.wait(rescan_s), self._write_node_report)
         finally:
-            await hints.close()
+            await trigger.close()
 
-    async def tail(self, tell: Callable[[Mapping[PartitionId, Ends]], None]) -> None:
-        """Tell how the ends of `tailed` move, until it is cancelled."""
+    async def tail(self, notify: Callable[[Mapping[PartitionId, Ends]], None]) -> None:
+        """Pass changes in the end offsets of the tailed partitions to *notify*, until cancelled."""
         while True:
-            await self._some_tailed.wait()
-            moved = await self.following.tail(self._tailed)
-            if moved:
-                tell(moved)
-            await asyncio.sleep(_TAIL_S)
+            await self._has_tailed.wait()
+            changed = await self.following.tail(self._tailed)
+            if changed:
+                notify(changed)
+            await asyncio.sleep(_TAIL_POLL_S)
 
     def tailed(self, parts: tuple[PartitionId, ...]) -> None:
-        """Somebody waits at the ends of *parts*, and of no others."""
+        """Replace the set of partitions at whose end consumers are waiting."""
         self._tailed = parts
-        (self._some_tailed.set if parts else self._some_tailed.clear)()
+        (self._has_tailed.set if parts else self._has_tailed.clear)()
 
-    def _filler(self, name: TopicPartition, part: PartitionId) -> Filler:
+    def _create_gap_filler(self, name: TopicPartition, part: PartitionId) -> Filler:
         folder = self.state.options.state_dir / CUTS / "filling"
         return Filler(self.state, self.copying.tries.parts(), self._disk, folder, self.copying.count, name, part)
 
-    async def _report(self) -> None:
-        """Say in the bucket how far this broker's partitions are archived: soon after a change, else now and again."""
-        state, now_ms = self.state, self.state.clock.monotonic_ms()
-        self._pace.note(now_ms, self.copying.totals.bytes)
-        failures = [one for one in state.failures.current() if one.operation is Operation.ARCHIVE]
+    async def _write_node_report(self) -> None:
+        """Write this node's upload progress to the bucket: soon after a change, and otherwise once a minute."""
+        context, now_ms = self.state, self.state.clock.monotonic_ms()
+        self._upload_rate.note(now_ms, self.copying.totals.bytes)
+        failures = [failure for failure in context.failures.current() if failure.operation is Operation.ARCHIVE]
         notes = [*summarize(failures), *self.following.notes()]
-        news = (len(self.leading.ownership.terms), self.copying.totals.segments, notes)
-        last_ms, last = self._reported
-        if not state.held or now_ms - last_ms < (_REPORT_MS if news == last else state.options.remote.head_interval_ms):
+        summary = (len(self.leading.ownership.terms), self.copying.totals.segments, notes)
+        last_ms, last = self._last_report
+        if not context.held or now_ms - last_ms < (
+            _REPORT_INTERVAL_MS if summary == last else context.options.remote.head_interval_ms
+        ):
             return
-        self._reported = now_ms, news
-        waiting = [segment for part in state.views for segment in self.copying.uncopied(part)]
+        self._last_report = now_ms, summary
+        waiting = [segment for part in context.views for segment in self.copying.uncopied(part)]
         report = NodeReport(
-            node=state.options.node_id,
+            node=context.options.node_id,
             host=socket.gethostname(),
             tierd=__version__,
-            written_ms=state.clock.now_ms(),
+            written_ms=context.clock.now_ms(),
             partitions=len(self.leading.ownership.terms),
             waiting_segments=len(waiting),
             waiting_bytes=sum(segment.size_bytes for segment in waiting),
@@ -199,31 +204,31 @@ class WatchTierer(BaseTierer):
             trouble="; ".join(notes) or None,
         )
         try:
-            await state.blocking(lambda: put_node(state.bucket.store, state.bucket.keys, report))
+            await context.blocking(lambda: put_node(context.bucket.store, context.bucket.keys, report))
         except TierdError as error:
-            if (times := self._failing.failed(Operation.NODE_REPORT)) is not None:
+            if (times := self._log_throttle.failed(Operation.NODE_REPORT)) is not None:
                 log.warning("cannot write the node report: %s", error, extra={"times": times})
-            state.failures.failed(Operation.NODE_REPORT, error)
-            self._reported = now_ms, None  # retry after the shorter interval
+            context.failures.failed(Operation.NODE_REPORT, error)
+            self._last_report = now_ms, None  # retry after the shorter interval
         else:
-            self._failing.well(Operation.NODE_REPORT)
-            state.failures.succeeded(Operation.NODE_REPORT)
+            self._log_throttle.well(Operation.NODE_REPORT)
+            context.failures.succeeded(Operation.NODE_REPORT)
 
     def notes(self) -> list[str]:
         views, catalog = self.state.views, self.state.catalog
-        sizes = {part: [one.size_bytes for one in self.copying.uncopied(part)] for part in views}
-        late = {part.topic_id for part in views if sizes[part]}
+        sizes = {part: [segment.size_bytes for segment in self.copying.uncopied(part)] for part in views}
+        lagging_topics = {part.topic_id for part in views if sizes[part]}
         waiting = [
             Behind(view.name.topic, catalog.bytes_above(part, 0), sizes[part])
             for part, view in views.items()
-            if part.topic_id in late
+            if part.topic_id in lagging_topics
         ]
-        return [*self.following.notes(), *backlog(waiting, self._pace.bytes_s), *super().notes()]
+        return [*self.following.notes(), *backlog(waiting, self._upload_rate.bytes_s), *super().notes()]
 
-    def _copied(self, part: PartitionId) -> None:
-        """What comes after a part of a segment, or behind what was lost, is to be seen at once."""
+    def _on_uploaded(self, part: PartitionId) -> None:
+        """Refresh the view at once, so that the segment after a partial upload or a gap becomes eligible."""
         self._spawn(self.leading.show(part))
 
     async def close(self) -> None:
-        self._aside.shutdown(wait=False, cancel_futures=True)
+        self._watch_threads.shutdown(wait=False, cancel_futures=True)
         await super().close()

@@ -38,7 +38,7 @@ def test_silence_is_said_before_the_tierer_is_ended() -> None:
 
     said = until_ended(never)[0]
     assert said is not None
-    assert said.startswith("the tierer has not answered for")
+    assert said.startswith("the tierer has not responded for")
 
 
 def test_who_is_gone_is_nobody_to_end() -> None:
@@ -76,6 +76,6 @@ def test_a_bucket_that_does_not_answer_is_said_and_a_call_that_never_ends_is_end
 
     asyncio.run(run())
     assert seen[:2] == [None, None]
-    assert seen[2] == "the bucket has not answered for 5 s"
-    assert seen[3] == "the bucket has refused everything for 5 s: AccessDenied: no"
-    assert seen[4] == "a call of the bucket has not come back for 9 s"
+    assert seen[2] == "the bucket has not responded for 5 s"
+    assert seen[3] == "the bucket has rejected all requests for 5 s: AccessDenied: no"
+    assert seen[4] == "a bucket request has been in flight for 9 s"

@@ -243,12 +243,12 @@ def test_segments_that_are_gone_and_manifests_that_are_broken(place: Place) -> N
         place.store.put(broken, raw, crc32c=crc32c(raw))
         result = await bench.tierer.rotation.rotate(no_report)
         assert result.outcome is Outcome.FAILED
-        assert result.detail.startswith("2 segments stay under their key: ")
+        assert result.detail.startswith("2 segments keep their old key: ")
         assert result.segments == len(rows) - 2
         assert place.store.get(broken) == raw
         bench.catalog.deleting(rows[0])
         result = await bench.tierer.rotation.rotate(no_report)
-        assert result.detail.startswith("1 segments stay under their key: ")
+        assert result.detail.startswith("1 segments keep their old key: ")
         assert broken in result.detail
 
     place.run(ring(*BOTH, active="new"), work)
@@ -295,6 +295,6 @@ def test_another_key_under_a_name_that_is_in_use_is_refused(place: Place) -> Non
         pytest.fail("it has started")
 
     before = place.objects("")
-    with pytest.raises(StartRefused, match="'old' is not the key"):
+    with pytest.raises(StartRefused, match="'old' does not decrypt"):
         place.run(KeyRing({"old": key("new")}, "old"), nothing)
     assert place.objects("") == before

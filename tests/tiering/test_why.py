@@ -30,15 +30,15 @@ def test_why_it_is_still_on_the_disk() -> None:
     assert (kept.reason, kept.start, kept.stop, kept.bytes) == ("kept", 0, 10, 100)
     assert kept.detail == "local.retention.ms (86405s) keeps it until 2023-11-14 22:13:25 UTC"
     no_limit, by_size = local(view(100)), local(view(100, settings=settings(local_retention_bytes=1024)))
-    assert no_limit == replace(kept, detail="there is no limit: local.retention.ms=-1, local.retention.bytes=-1")
-    assert by_size == replace(kept, detail="local.retention.bytes=1KiB, 101 bytes are on the disk")
+    assert no_limit == replace(kept, detail="retention is unlimited: local.retention.ms=-1, local.retention.bytes=-1")
+    assert by_size == replace(kept, detail="local.retention.bytes=1KiB, 101 bytes are on local disk")
     due = view(100, settings=settings(local_retention_ms=1))
-    assert local(due) == replace(kept, reason="due", detail="local.retention.ms lets it go")
+    assert local(due) == replace(kept, reason="due", detail="the segment has exceeded local.retention.ms")
     jumped = Waiting("clock", "the wall clock has jumped")
     assert local(due, trouble=jumped) == replace(kept, reason="clock", detail=jumped.detail)
     pinned = Waiting("pinned", "producer 7")
     assert local(due, [], waiting=pinned) == replace(
-        kept, reason="pinned", detail="it is not in the bucket: producer 7"
+        kept, reason="pinned", detail="the segment is not in the bucket: producer 7"
     )
     alone = local(view())
     assert alone is not None
@@ -49,8 +49,8 @@ def test_why_it_is_still_on_the_disk() -> None:
 def test_a_copy_that_hangs_is_told_from_one_that_goes_on() -> None:
     made, copying = view(100, 100), replace(HELD, copying=0, copying_ms=94_000)
     going_on, hung = why_waiting(made, copying), why_waiting(made, replace(copying, silent_ms=93_500))
-    assert going_on == Waiting("copying", "segment 0 is on its way for 94 s")
-    assert hung == Waiting("hung", "segment 0 is on its way for 94 s; the bucket has not answered for 93 s")
+    assert going_on == Waiting("copying", "segment 0 has been uploading for 94 s")
+    assert hung == Waiting("hung", "segment 0 has been uploading for 94 s; the bucket has not responded for 93 s")
     asked = why_uncopied(made, hung, made.closed)
     assert asked is not None
     assert (asked.reason, asked.start, asked.stop, asked.bytes) == ("hung", 0, 10, 100)
@@ -76,12 +76,12 @@ def test_why_it_is_still_in_the_bucket(tmp_path: Path) -> None:
         assert remote() == ("", "")
         bench.local.set(part, settings=SETTINGS)
         await bench.copy()
-        assert remote() == ("within limits", "there is no limit: retention.ms=-1, retention.bytes=-1")
+        assert remote() == ("within limits", "retention is unlimited: retention.ms=-1, retention.bytes=-1")
         bench.local.set(part, settings=replace(SETTINGS, retention_ms=10 * 365 * DAY_MS))
         assert remote()[0] == "within limits"
         assert remote()[1].startswith("retention.ms (3650d) keeps it until 20")
         bench.local.set(part, settings=replace(SETTINGS, retention_bytes=0))
-        assert remote() == ("due", "retention.bytes lets it go")
+        assert remote() == ("due", "the segment has exceeded retention.bytes")
         await bench.tierer.retention.tick()
         assert remote()[0] == "delayed"
         assert "tierd.delete.delay.ms (1d) keeps it until" in remote()[1]
@@ -108,7 +108,7 @@ def test_a_bucket_that_fails_is_named_with_the_times_that_it_did(tmp_path: Path)
         assert on_disk is not None
         assert copy.reason in ("retrying", "copying")
         if copy.reason == "retrying":
-            assert "failed: S3 503 SlowDown; the next one begins in 0 s" in copy.detail
+            assert "failed: S3 503 SlowDown; retrying in 0 s" in copy.detail
         assert on_disk.reason == copy.reason
         with pytest.raises(Usage):
             reasons(bench.tierer, PartitionId(Uuid(bytes(16)), 0))
@@ -120,4 +120,4 @@ def test_a_bucket_that_fails_is_named_with_the_times_that_it_did(tmp_path: Path)
 @pytest.mark.parametrize("claim", [ClaimState.PENDING, ClaimState.LOST])
 def test_who_has_the_bucket_comes_first(claim: ClaimState) -> None:
     waiting = why_waiting(view(100), replace(HELD, claim=claim, copying=0, silent_ms=99_000))
-    assert waiting == Waiting("claim", f"this run's claim on the bucket is {claim}")
+    assert waiting == Waiting("claim", f"the claim on the bucket is {claim}")

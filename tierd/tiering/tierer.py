@@ -167,7 +167,7 @@ class Tierer(BaseTierer):
             self.retention.log_start_is(view.id, view.log_start)
 
     def topic_changed(self, topic: TopicState) -> None:
-        """Record a topic's context. For a deleted topic whose tombstone is already in the bucket, confirm that again."""
+        """Record a topic's state. For a deleted topic whose tombstone is already in the bucket, confirm that again."""
         dirty = self.state.catalog.set_topic(topic)
         if topic.deleted_ms is None:
             return

@@ -58,7 +58,7 @@ class OwnModeHandlers:
             m.PartitionChanged.handled_by(self._on_partition_changed),
             m.TopicChanged.handled_by(self._on_topic_changed),
             m.Copy.handled_by(self._copy),
-            m.PlanCopy.handled_by(lambda request, _: tierer.verbs.plan("copy", roll=request.roll)),
+            m.PlanCopy.handled_by(lambda request, _: tierer.verbs.plan_copy(roll=request.roll)),
             m.Evict.handled_by(self._evict),
             m.GetProducerState.handled_by(lambda request, _: tierer.seed(request.part)),
             m.PublishHead.handled_by(lambda request, _: tierer.publish_head(request.part)),
@@ -79,7 +79,7 @@ class OwnModeHandlers:
 
     async def _evict(self, request: m.Evict, call: Call) -> VerbResult:
         commands = self._tierer.verbs
-        return await (commands.plan("evict") if request.dry else commands.evict(call.send_progress))
+        return await (commands.plan_evict() if request.dry else commands.evict(call.send_progress))
 
     async def _verify_range(self, request: m.VerifyRange, _: Call) -> bool:
         return await self._tierer.retention.whole(request.part, request.start, request.stop)

@@ -29,10 +29,10 @@ def file(tmp_path: Path) -> Path:
 
 
 def test_check_says_yes(capsys: pytest.CaptureFixture[str], file: Path) -> None:
-    assert tierd(capsys, "config", "check", "-c", file).out == "the settings are right\n"
+    assert tierd(capsys, "config", "check", "-c", file).out == "the settings are valid\n"
     assert json.loads(tierd(capsys, "config", "check", "-c", file, "--json").out) == {"problems": [], "cautions": []}
     strange = tierd(capsys, "config", "check", "-c", file, "--set", "remote.url=s3://b/x")
-    assert (strange.code, strange.out) == (0, "the settings are right\n")
+    assert (strange.code, strange.out) == (0, "the settings are valid\n")
     assert 'caution: remote.url = "s3://b/x"' in strange.err
 
 
@@ -60,7 +60,7 @@ def test_check_looks_into_the_files_of_listeners(
         f"listener.ssl.certificate.location={signed.certificate}",
     ]
     good = tierd(capsys, "config", "check", "-c", file, *tls, "--set", f"listener.ssl.key.location={signed.key}")
-    assert (good.code, good.out) == (0, "the settings are right\n")
+    assert (good.code, good.out) == (0, "the settings are valid\n")
     bad = tierd(capsys, "config", "check", "-c", file, *tls, "--set", f"listener.ssl.key.location={other.key}")
     assert bad.code == 2
     assert "listener: cannot enable TLS: " in bad.err

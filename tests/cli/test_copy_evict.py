@@ -83,7 +83,7 @@ def test_a_daemon_that_dies_gives_1(capsys: pytest.CaptureFixture[str], tmp_path
     with answering(tmp_path / "s", PROGRESS):
         ended = tierd(capsys, "copy", "--state", tmp_path / "s", "--wait")
     assert ended.code == 1
-    assert "ended before it answered" in ended.err
+    assert "exited before it responded" in ended.err
 
 
 def test_a_socket_that_nobody_serves_gives_1(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
@@ -91,7 +91,7 @@ def test_a_socket_that_nobody_serves_gives_1(capsys: pytest.CaptureFixture[str],
         tierd(capsys, "evict", "--state", tmp_path / "s")
     ended = tierd(capsys, "evict", "--state", tmp_path / "s")
     assert ended.code == 1
-    assert "no tierd runs there" in ended.err
+    assert "no daemon is running" in ended.err
 
 
 def test_a_long_state_directory(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:

@@ -20,13 +20,13 @@ def test_it_asks_and_shows(capsys: pytest.CaptureFixture[str], tmp_path: Path) -
         ended = tierd(capsys, "cost", "--state", tmp_path / "s", "--month", "2026-12")
     assert asked == [{"do": "cost", "month": "2026-12"}]
     assert ended.out.splitlines() == [
-        "2026-12 (UTC), money in USD, storage class STANDARD",
-        "topic            requests     sent  read  for requests  for reading   stored  a month",
-        "(none)                  1      0 B   0 B      0.000005         0.00      0 B     0.00",
+        "2026-12 (UTC), costs in USD, storage class STANDARD",
+        "topic            requests     sent  read  request cost  egress cost   stored  storage/month",
+        "(none)                  1      0 B   0 B      0.000005         0.00      0 B           0.00",
         "  ListObjectsV2         1                     0.000005",
-        "t                   1,234  1.5 KiB   0 B      0.006170         0.00  1.0 TiB    23.55",
+        "t                   1,234  1.5 KiB   0 B      0.006170         0.00  1.0 TiB          23.55",
         "  PutObject         1,234  1.5 KiB            0.006170",
-        "total               1,235  1.5 KiB   0 B      0.006175         0.00  1.0 TiB    23.55",
+        "total               1,235  1.5 KiB   0 B      0.006175         0.00  1.0 TiB          23.55",
     ]
     with answering(tmp_path / "again", {"result": document, "exit": 0}):
         ended = tierd(capsys, "cost", "--state", tmp_path / "again", "--json")
@@ -48,4 +48,4 @@ def test_without_a_daemon_it_reads_the_book(capsys: pytest.CaptureFixture[str], 
     (state / "usage.sqlite").write_bytes(b"no database" * 1000)
     ended = tierd(capsys, "cost", "--state", state)
     assert (ended.code, ended.out) == (1, "")
-    assert "start tierd again, which sets it aside" in ended.err
+    assert "restart tierd, which quarantines the file" in ended.err

@@ -59,7 +59,7 @@ def test_right_records_are_counted_by_tier() -> None:
     ],
 )
 def test_a_wrong_record_is_noticed(wrong: Received) -> None:
-    with pytest.raises(TrafficFailed, match="not the record that was sent"):
+    with pytest.raises(TrafficFailed, match="expected the record sent at offset 0"):
         check(wrong, Tally(), {2: 0})
 
 

@@ -110,12 +110,12 @@ def test_what_it_says(verb: Verb) -> None:
     dry = verb("--dry-run")
     assert (dry.code, verb.to.exists()) == (0, False)
     assert dry.out.splitlines() == [
-        "plain-0: offsets 70 to 240 (exclusive), 4 segments, 30.0 KiB, 1 of them wait for their delete; "
+        "plain-0: offsets 70 to 240 (exclusive), 4 segments, 30.0 KiB, 1 of them pending deletion; "
         "__remote_log_metadata-2",
         "would be written: 17 records of 4 segments in 3 partitions of __remote_log_metadata",
-        f"the plugin finds the objects with rsm.config.key.prefix={verb.there.bucket.keys.prefix}",
+        f"configure the plugin with rsm.config.key.prefix={verb.there.bucket.keys.prefix}",
     ]
-    assert "which Kafka will not delete: txn" in dry.err
+    assert "objects of these deleted topics: txn" in dry.err
     told = json.loads(verb("--json", "--topic", "plain").out)
     assert (told["records"], told["requests"], told["deleted"], told["unreadable"]) == (9, 4, [], [])
     assert {path.name for path in verb.to.iterdir() if path.is_dir()} == {

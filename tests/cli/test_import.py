@@ -159,7 +159,9 @@ def test_what_is_not_flushed_and_replicated_waits(place: Place, checkpoint: str)
     (place.source / checkpoint).write_bytes(encode_checkpoint(points))
     code, told = place.told()
     assert (code, told["outcome"]) == (3, "done")
-    assert told["left"][0]["reason"] == "from offset 150 on its writer has not flushed and replicated it yet"
+    assert told["left"][0]["reason"] == (
+        "offsets from 150 on are not yet flushed and replicated, according to Kafka's checkpoints"
+    )
     assert bases(place.bucket, "codec-none") == SEGMENTS[:2]
 
 
@@ -169,8 +171,8 @@ def test_a_prefix_of_somebody_else_is_refused(place: Place, tmp_path: Path) -> N
     there = tree(place.bucket)
     other = tierd(place.capsys, *place.words[:-1], tmp_path / "other")
     assert other.code == 4
-    assert "is claimed by somebody else" in other.err
-    assert "name another one (--remote)" in other.err
+    assert "is claimed by another owner" in other.err
+    assert "import into another prefix (--remote)" in other.err
     assert "tierd serve" not in other.err
     assert tree(place.bucket).keys() == there.keys()
     (place.state / "registry.sqlite").touch()
@@ -185,7 +187,7 @@ def test_records_that_are_not_those_of_the_prefix_need_one_of_their_own(place: P
     refused = place()
     assert refused.code == 4
     assert "has other records than these directories: codec-none-0 from offset 0." in refused.err
-    assert "import them under another prefix (--remote), with another --state" in refused.err
+    assert "Import them under another prefix (--remote), with another --state" in refused.err
     assert "tierd serve" not in refused.err
     assert tree(place.bucket) == there
 
@@ -255,5 +257,5 @@ def test_a_source_that_is_not_there_is_refused_and_nothing_is_made(place: Place)
     place.source.rmdir()
     for words in ((), ("--dry-run",)):
         ended = place(*words)
-        assert (ended.code, "kafka: there is no such directory" in ended.err) == (2, True)
+        assert (ended.code, "kafka: no such directory" in ended.err) == (2, True)
     assert not place.state.exists()

@@ -52,12 +52,12 @@ def test_rotate_asks_and_reports(capsys: pytest.CaptureFixture[str], tmp_path: P
     with answering(tmp_path / "s", {"result": facts, "exit": 0}) as asked:
         ended = tierd(capsys, "keys", "rotate", "--state", tmp_path / "s")
     assert asked == [{"do": "rotate keys", "dry_run": False}]
-    assert (ended.code, ended.out) == (0, "got another key: 2 segments, 3.0 MiB\n")
+    assert (ended.code, ended.out) == (0, "rewrapped: 2 segments, 3.0 MiB\n")
     with answering(tmp_path / "t", {"result": {**facts, "planned": [row]}, "exit": 0}) as asked:
         ended = tierd(capsys, "keys", "rotate", "--state", tmp_path / "t", "--dry-run")
     assert asked == [{"do": "rotate keys", "dry_run": True}]
     assert "t-0: offsets 0 to 8: 2 segments" in ended.out
-    assert "would get another key: 2 segments" in ended.out
+    assert "would be rewrapped: 2 segments" in ended.out
     failed = {**facts, "outcome": "failed", "detail": "1 segments stay"}
     with answering(tmp_path / "u", {"result": failed, "exit": 1}):
         ended = tierd(capsys, "keys", "rotate", "--state", tmp_path / "u", "--json")
@@ -85,7 +85,7 @@ def test_a_new_key_is_made_for_its_owner_alone(capsys: pytest.CaptureFixture[str
 
     again = tierd(capsys, "keys", "add", file)
     assert again.code == 2
-    assert "is there already" in again.err
+    assert "already exists" in again.err
     assert file.read_text() == pem
 
 

@@ -27,7 +27,7 @@ def test_no_verb_shows_them_all(capsys: pytest.CaptureFixture[str]) -> None:
 def test_a_group_alone_shows_its_verbs(capsys: pytest.CaptureFixture[str]) -> None:
     ended = tierd(capsys, "config")
     assert ended.code == 0
-    assert [line.split()[0] for line in ended.out.splitlines()[-2:]] == ["reload", "show"]
+    assert [line.split()[0] for line in ended.out.splitlines()[-4:-2]] == ["reload", "show"]
 
 
 @pytest.mark.parametrize("verb", VERBS)
@@ -40,11 +40,11 @@ def test_every_verb_has_help(capsys: pytest.CaptureFixture[str], verb: str) -> N
 @pytest.mark.parametrize(
     ("words", "line"),
     [
-        (["nope"], "no verb 'nope'; there are serve, status"),
-        (["stauts"], "no verb 'stauts'; did you mean status?"),
-        (["--data", "d", "status"], "options follow the verb"),
+        (["nope"], "unknown command 'nope'; the commands are serve, status"),
+        (["stauts"], "unknown command 'stauts'; did you mean status?"),
+        (["--data", "d", "status"], "options go after the command"),
         (["copy", "--rol"], "Did you mean '--roll'?"),
-        (["copy", "--data", "d", "--timeout", "5"], "--timeout goes with --wait"),
+        (["copy", "--data", "d", "--timeout", "5"], "--timeout requires --wait"),
         (["copy", "--wait", "--timeout", "soon"], "'soon' is not a valid float"),
         (["status", "here"], "unexpected extra argument"),
         (["serve"], "say where the logs lie"),
@@ -53,14 +53,17 @@ def test_every_verb_has_help(capsys: pytest.CaptureFixture[str], verb: str) -> N
         (["archive", "--state", "s"], "say which bucket: --remote URL"),
         (["archive", "--remote", "file:b"], "say --state DIR"),
         (["serve", "--mode", "archive", "--state", "s", "--remote", "file:b", "--data", "d"], "has no data directory"),
-        (["serve", "--mode", "archive", "--state", "s", "--remote", "file:b", "--take-over"], "it takes nothing over"),
+        (
+            ["serve", "--mode", "archive", "--state", "s", "--remote", "file:b", "--take-over"],
+            "do not apply to archive mode",
+        ),
         (
             ["serve", "--mode", "watch", "--remote", "file:b", "--node-id", "1", "--bootstrap", ":9092"],
             "say --data DIR",
         ),
         (["serve", "--mode", "watch", "--kafka-config", "nowhere", "--remote", "file:b"], "cannot be read"),
-        ([*WATCH, "--recover"], "nothing is taken over here"),
-        (["serve", "--data", "d", "--bootstrap", ":9092"], "go with --mode watch"),
+        ([*WATCH, "--recover"], "do not apply to watch mode"),
+        (["serve", "--data", "d", "--bootstrap", ":9092"], "require --mode watch"),
         (["dump"], "Missing argument 'PATH...'"),
     ],
 )
@@ -78,7 +81,7 @@ def test_a_wrong_argument_gets_one_helpful_line(
 def test_a_place_without_a_daemon(capsys: pytest.CaptureFixture[str], tmp_path: Path, verb: str) -> None:
     ended = tierd(capsys, verb, "--data", tmp_path / "none")
     assert ended.code == 2
-    assert "no tierd runs there" in ended.err
+    assert "no daemon is running" in ended.err
     assert ended.err.count("\n") == 1
 
 
@@ -87,7 +90,7 @@ def test_programs_get_an_error_object(capsys: pytest.CaptureFixture[str], tmp_pa
     ended = tierd(capsys, verb, "--data", tmp_path / "data", "--json")
     told = json.loads(ended.out)
     assert (ended.code, told["exit"]) == (2, 2)
-    assert told["error"].startswith("no tierd runs there")
+    assert told["error"].startswith("no daemon is running")
     assert ended.err == f"tierd: {told['error']}\n"
     ended = tierd(capsys, verb, "--wrong", "--json")
     assert json.loads(ended.out)["exit"] == ended.code == 2

@@ -31,7 +31,7 @@ def test_a_directory_that_kafka_wrote(capsys: pytest.CaptureFixture[str], tmp_pa
     assert document["upload"]["segments"] == sum(one["segments"] for one in topics.values())
     assert sum(one["bytes_per_day"] for one in topics.values()) == pytest.approx(2**30, rel=0.001)
     shown = tierd(capsys, "plan", "--data", data, "--set", "prices.currency=EUR").out.splitlines()
-    assert shown[0] == "money in EUR, storage class STANDARD, nothing compressed"
+    assert shown[0] == "costs in EUR, storage class STANDARD, without compression"
     assert any(line.startswith("first upload: ") for line in shown)
     assert shown[-1].startswith("month 12: ")
     assert tree(data) == before
@@ -40,7 +40,7 @@ def test_a_directory_that_kafka_wrote(capsys: pytest.CaptureFixture[str], tmp_pa
 
 def test_nothing_to_copy(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     ended = tierd(capsys, "plan", "--data", tmp_path / "nowhere")
-    assert (ended.code, "nowhere: there is no such directory" in ended.err) == (2, True)
+    assert (ended.code, "nowhere: no such directory" in ended.err) == (2, True)
     assert tierd(capsys, "plan", "--data", tmp_path, "--rate", "fast").code == 2
     for wrong in (("--rate", "0"), ("--per-day", "-5"), ("--read-per-day", "-1")):
         ended = tierd(capsys, "plan", "--data", tmp_path, *wrong)

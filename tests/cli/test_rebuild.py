@@ -96,7 +96,7 @@ def test_one_that_is_right_has_no_difference_and_a_dry_run_changes_nothing(
     assert (found["kept"], list(kept(place)), rows(place)) == (None, [], before)
     ended = rebuild(capsys, place)
     assert ended.code == 0
-    assert "; 0 differences; old: used" in ended.out
+    assert "; the old catalog matched the bucket" in ended.out
     assert len(list(kept(place))) == 1
     assert [row[:7] for row in rows(place)] == [row[:7] for row in before]
     assert {path.name for path in place.iterdir()} >= {"catalog.sqlite", "registry.sqlite"}

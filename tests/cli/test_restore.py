@@ -54,7 +54,7 @@ def test_all_of_a_bucket(verb: Verb) -> None:
     assert (ended.code, ended.err) == (0, "")
     assert ended.out.splitlines() == [
         f"restored to {verb.to}: 2 topics, 2 partitions, 51.9 KiB",
-        "its topics have new ids: from now on it is another log than the bucket's",
+        "the restored topics have new ids: they are separate logs from those in the bucket",
     ]
     assert {path.name for path in verb.to.iterdir() if path.is_dir()} == {"plain-0", "txn-0"}
     assert [path.name for path in verb.state.iterdir()] == ["registry.sqlite"]
@@ -76,7 +76,7 @@ def test_a_dry_run_makes_nothing(verb: Verb) -> None:
 def test_what_is_lost_is_exit_code_1(verb: Verb) -> None:
     lost = sorted(verb.bucket.glob("plain-*/0/*.log"))[1]
     lost.unlink()
-    assert verb("--dry-run").err.splitlines() == ["plain-0: the bucket lacks offsets 60 to 119"]
+    assert verb("--dry-run").err.splitlines() == ["plain-0: offsets 60 to 119 are missing from the bucket"]
     planned = {row["topic"]: row["missing"] for row in json.loads(verb("--dry-run", "--json").out)["partitions"]}
     assert planned == {"plain": [[60, 120]], "txn": []}
     ended = verb("--json")
@@ -97,7 +97,7 @@ def test_settings_and_new_ids_are_where_a_tierd_looks_for_them(verb: Verb) -> No
     )
     ended = verb("--topic", "plain")
     assert ended.code == 0
-    assert "a setting is not taken: Unknown topic config name: of.a.later.tierd" in ended.err
+    assert "ignoring a setting: Unknown topic config name: of.a.later.tierd" in ended.err
     assert {path.name for path in verb.to.iterdir() if path.is_dir()} == {"plain-0", "plain-1", "plain-2"}
     registry = Registry.open(verb.state / "registry.sqlite")
     (row,) = registry.topics()
@@ -117,7 +117,7 @@ def test_other_places_are_left_alone(verb: Verb) -> None:
     assert "is not empty" in ended.err
     (verb.to / "something").unlink()
     assert verb().code == 0
-    assert "state directory: say another --to or --state" in verb().err
+    assert "state directory of a daemon: use another --to or --state" in verb().err
     assert tierd(verb.capsys, "restore", "--to", verb.to).code == 2
 
 
@@ -129,7 +129,7 @@ def test_one_that_was_cut_off_goes_on(verb: Verb) -> None:
     assert "key1" in ended.err
     ended = verb("--topic", "plain")
     assert ended.code == 4
-    assert "all topics, has begun in" in ended.err
+    assert "all topics): repeat that command" in ended.err
     key = verb.bucket.with_name("key1.pem")
     key.write_bytes((golden("aiven") / "keys" / "private.pem").read_bytes())
     ended = verb("--set", f"remote.encryption.key.files={key}")
@@ -161,16 +161,16 @@ def test_to_given_offsets(verb: Verb, tmp_path: Path) -> None:
         file.write_text(json.dumps({"version": 1, "partitions": parts}))
         return file
 
-    assert "plain-0 cannot end at 241, the bucket has offsets 0 to 240" in verb("--offsets", told(plain=241)).err
-    assert "nobody-0 is not among what is restored" in verb("--offsets", told(nobody=1)).err
-    assert "say one of them" in verb("--offsets", told(plain=1), "--until", "1970-01-01T00:00:00.001Z").err
+    assert "plain-0 cannot end at 241: the bucket has offsets 0 to 240" in verb("--offsets", told(plain=241)).err
+    assert "nobody-0 is not among the restored partitions" in verb("--offsets", told(nobody=1)).err
+    assert "cannot be combined" in verb("--offsets", told(plain=1), "--until", "1970-01-01T00:00:00.001Z").err
     file.write_text("{}")
     assert verb("--offsets", file).code == 2
     ended = verb("--dry-run", "--offsets", told(plain=100, txn=104))
     assert ended.out.splitlines()[0] == (
-        "plain-0: offsets 0 to 100 (exclusive), 2 segments, 12.3 KiB; the bucket's ends at 240"
+        "plain-0: offsets 0 to 100 (exclusive), 2 segments, 12.3 KiB; the bucket ends at 240"
     )
-    assert ended.out.splitlines()[1].endswith("; the bucket's ends at 216, a transaction would be torn")
+    assert ended.out.splitlines()[1].endswith("; the bucket ends at 216, lowered to keep a transaction complete")
     rows = json.loads(verb("--json", "--offsets", file).out)["partitions"]
     assert rows[0]["log_end"] == 100
     assert [row["lost"] for row in rows] == [[], []]
@@ -183,7 +183,7 @@ def test_a_cut_stays_where_the_first_run_has_found_it(verb: Verb) -> None:
     ends = (End(topic="plain", partition=0, offset=180), End(topic="txn", partition=0, offset=216))
     keep(PosixDisk(), verb.state / RESTORE, Journal(asked=asked, ends=ends))
     refused = verb("--until", "1970-01-01T00:00:00.001Z")
-    assert (refused.code, "until 4000000000000 ms, has begun in" in refused.err) == (4, True)
+    assert (refused.code, "until 4000000000000 ms): repeat that command" in refused.err) == (4, True)
     ended = verb("--json", "--until", "4000000000000")
     assert ended.code == 0
     rows = json.loads(ended.out)["partitions"]
@@ -202,7 +202,7 @@ def test_for_a_kafka_only_where_one_was_formatted(verb: Verb) -> None:
     metadata.mkdir()
     (metadata / "00000000000000000000.log").touch()
     ended = verb("--kafka")
-    assert (ended.code, "has been started" in ended.err) == (4, True)
+    assert (ended.code, "was already started" in ended.err) == (4, True)
     (metadata / "00000000000000000000.log").unlink()
     assert verb("--kafka", "--dry-run").code == 0
     assert (verb.to / "bootstrap.checkpoint").read_bytes() == FORMATTED
@@ -213,7 +213,7 @@ def test_for_a_kafka_only_where_one_was_formatted(verb: Verb) -> None:
 
 def test_ids_are_kept_of_whole_logs_only(verb: Verb, tmp_path: Path) -> None:
     ended = verb("--keep-ids", "--until", "1970-01-01T00:00:00.001Z")
-    assert (ended.code, "plain-0 cannot keep its topic's id" in ended.err) == (4, True)
+    assert (ended.code, "plain-0 cannot keep its topic id" in ended.err) == (4, True)
     assert not verb.to.exists()
     assert verb("--keep-ids", "--until", "4000000000000", "--topic", "plain").code == 0
     assert parse_partition_metadata((verb.to / "plain-0" / "partition.metadata").read_bytes()) == PLAIN
@@ -233,7 +233,7 @@ def test_groups_come_along(verb: Verb) -> None:
     told = json.loads(verb("--dry-run", "--json").out)["groups"]
     assert told == {"taken_ms": 9, "groups": 1, "offsets": 2, "set_back": 1, "dropped": 1}
     ended = verb()
-    assert "51.9 KiB; 2 offsets of 1 groups, 1 set back to the end of their log" in ended.out
+    assert "51.9 KiB; 2 offsets of 1 groups, 1 lowered to the log end offset" in ended.out
     (folder,) = verb.to.glob("__consumer_offsets-*")
     assert folder.name == f"__consumer_offsets-{partition_of('readers', 50)}"
     registry = Registry.open(verb.state / "registry.sqlite")
@@ -245,7 +245,7 @@ def test_groups_come_along(verb: Verb) -> None:
 
 def test_what_may_be_missing_or_too_much_is_said(verb: Verb) -> None:
     assert "1798172000000" in verb("--until", "1798172000").err
-    assert "nothing from that time on of plain-0, txn-0" in verb("--dry-run", "--until", "2999-01-01T00:00Z").err
+    assert "plain-0, txn-0: the archive ends before --until" in verb("--dry-run", "--until", "2999-01-01T00:00Z").err
     rotten = verb.bucket / Keys("").topic_file("plain", PLAIN)
     rotten.parent.mkdir(parents=True)
     rotten.write_text("{")

@@ -42,18 +42,17 @@ def test_it_asks_and_shows(capsys: pytest.CaptureFixture[str], tmp_path: Path) -
     assert asked == [{"do": "retention", "within_ms": 3_600_000, "topic": "t"}]
     assert ended.code == 0
     assert ended.out.splitlines() == [
-        "nothing goes now: the claim is lost",
-        "t-3: offsets 0 to 9 leave the disk, 2.0 KiB: local.retention.ms, now",
-        "t-3: offsets 0 to 9 leave the bucket, 4.0 KiB: retention.ms, 1970-01-02 00:16 UTC",
-        "t-3: ... and 7 segments more",
-        "t-3: log start 0 moves to 10",
-        "t-3: 2 segments have records from the future, up to 2100-01-01 00:00 UTC: their last append counts",
-        "t-3: offsets 10 to 19 stay on the disk: they are not in the bucket, else local.retention.ms would let them go,"
-        " now (tierd why t-3)",
-        "would go now and within 1h: from the disk 2.0 KiB, from the bucket 4.0 KiB; from the logs 2.0 KiB,"
-        " each byte counted once",
+        "retention is not running: the claim is lost",
+        "t-3: offsets 0 to 9 are deleted from local disk, 2.0 KiB: local.retention.ms, now",
+        "t-3: offsets 0 to 9 are deleted from the bucket, 4.0 KiB: retention.ms, 1970-01-02 00:16 UTC",
+        "t-3: ... and 7 more segments",
+        "t-3: the log start offset moves from 0 to 10",
+        "t-3: 2 segments have timestamps in the future, up to 2100-01-01 00:00 UTC: retention uses their last"
+        " append time",
+        "t-3: offsets 10 to 19 stay on local disk until they are copied; local.retention.ms is due now (tierd why t-3)",
+        "to be deleted within 1h: 2.0 KiB locally, 4.0 KiB in the bucket; logs shrink by 2.0 KiB",
     ]
-    assert ended.err == "not looked at: u-0: broken\n"
+    assert ended.err == "not included: u-0: broken\n"
 
 
 def test_it_is_json_on_request_and_nothing_without_dry_run(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
@@ -62,10 +61,10 @@ def test_it_is_json_on_request_and_nothing_without_dry_run(capsys: pytest.Captur
     assert json.loads(ended.out)["partitions"] == [PARTITION]
     ended = tierd(capsys, "retention", "--state", tmp_path / "s")
     assert (ended.code, ended.out) == (2, "")
-    assert "say --dry-run" in ended.err
+    assert "pass --dry-run" in ended.err
     ended = tierd(capsys, "retention", "--dry-run", "--state", tmp_path / "s", "--within", "-1d")
     assert (ended.code, ended.out) == (2, "")
-    assert "is in the past" in ended.err
+    assert "is negative" in ended.err
 
 
 def test_a_bucket_that_no_tierd_wrote_has_no_limits(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:

@@ -102,7 +102,7 @@ def test_what_is_lost_is_said(capsys: pytest.CaptureFixture[str], tmp_path: Path
     with answering(tmp_path / "s", {"result": {**DOCUMENT, "problems": problems, "set_aside": 2}, "exit": 0}):
         ended = tierd(capsys, "status", "--state", tmp_path / "s")
     assert ended.out.splitlines()[-2] == "orders-3: offsets 45 to 69 are lost"
-    assert ended.out.splitlines()[-1].startswith("2 damaged files")
+    assert ended.out.splitlines()[-1].startswith("2 corrupt files")
 
 
 def test_what_compaction_has_to_do_is_said(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
@@ -120,7 +120,8 @@ def test_what_compaction_has_to_do_is_said(capsys: pytest.CaptureFixture[str], t
     with answering(tmp_path / "s", {"result": {**DOCUMENT, "partitions": told}, "exit": 0}):
         ended = tierd(capsys, "status", "--state", tmp_path / "s")
     assert ended.out.splitlines()[-1] == (
-        "to be cleaned: 1 of 3 compacted partitions, most of it orders-2's: 2.0 KiB, 43% of what may be cleaned there"
+        "compaction backlog: 1 of 3 compacted partitions; the largest is orders-2 with 2.0 KiB, 43% of its cleanable"
+        " bytes"
     )
 
 

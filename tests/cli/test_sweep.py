@@ -42,7 +42,7 @@ def test_it_asks_and_shows(capsys: pytest.CaptureFixture[str], tmp_path: Path) -
         "orphan: p/a.indexes and 1 more, 2.0 KiB: never committed",
         "deleted: 1 of 2 leftovers, 2.0 KiB",
     ]
-    assert ended.err == "1 that nobody can explain stay\n"
+    assert ended.err == "kept 1 unrecognized objects\n"
 
 
 def test_a_dry_run_and_json(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
@@ -79,13 +79,13 @@ def test_old_versions_and_refused_deletes(capsys: pytest.CaptureFixture[str], tm
     }
     with answering(tmp_path / "s", answer(versions=7, version_bytes=2048, delete_refused=[stuck])):
         ended = tierd(capsys, "sweep", "--state", tmp_path / "s")
-    kept = "the bucket keeps 7 old versions, 2.0 KiB, of what was replaced or deleted: --purge-versions takes them away"
+    kept = "the bucket holds 7 noncurrent versions, 2.0 KiB: delete them with --purge-versions"
     assert ended.out.splitlines()[-1] == kept
     assert (
         "t-0: delete refused: 3 segments, 4.0 KiB: AccessDenied: no, locked until 2027-01-15T08:00:00Z; "
-        "tried again 2023-11-15T22:13:20Z\n"
+        "next attempt at 2023-11-15T22:13:20Z\n"
     ) in ended.err
     with answering(tmp_path / "p", answer()) as asked:
         ended = tierd(capsys, "sweep", "--state", tmp_path / "p", "--purge-versions")
     assert asked[0]["purge"] is True
-    assert "keeps no versions" in ended.out
+    assert "is not versioned" in ended.out

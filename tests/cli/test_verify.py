@@ -61,13 +61,13 @@ def test_a_budget_and_the_next_run(capsys: pytest.CaptureFixture[str], bucket: P
     words: list[str | Path] = ["verify", "--remote", f"file:{bucket}", "--deep", "--resume", tmp_path / "how-far"]
     ended = tierd(capsys, *words, "--budget-bytes", "9KiB")
     assert ended.code == 0
-    assert "not complete: the budget ended at plain-0, offset " in ended.err
-    assert "the same command goes on from there" in ended.err
+    assert "incomplete: the budget ran out at plain-0, offset " in ended.err
+    assert "repeat the command to continue" in ended.err
     ended = tierd(capsys, *words)
     assert (ended.code, ended.err) == (0, "")
     assert "4 of 4 segments" in ended.out
     ended = tierd(capsys, "verify", "--remote", f"file:{bucket}", "--budget-requests", "1")
-    assert "--resume FILE would go on from there" in ended.err
+    assert "use --resume FILE to be able to continue" in ended.err
 
 
 def test_a_daemons_place_knows_its_bucket(capsys: pytest.CaptureFixture[str], bucket: Path, tmp_path: Path) -> None:
@@ -75,7 +75,7 @@ def test_a_daemons_place_knows_its_bucket(capsys: pytest.CaptureFixture[str], bu
     state.mkdir()
     ended = tierd(capsys, "verify", "--data", tmp_path / "data")
     assert (ended.code, ended.out) == (2, "")
-    assert "say which bucket" in ended.err
+    assert "no bucket given" in ended.err
     registry = Registry.open(state / "registry.sqlite")
     registry.put("remote.url", f"file:{bucket}")
     registry.close()
@@ -88,7 +88,7 @@ def test_an_empty_place_is_not_whole(capsys: pytest.CaptureFixture[str], tmp_pat
     place = ("--remote", f"file:{tmp_path / 'none'}")
     ended = tierd(capsys, "verify", *place)
     assert ended.code == 4
-    assert "no archive and no segment lies there" in ended.err
+    assert "contains no tierd archive and no segments" in ended.err
     for verb in ("export-metadata", "restore"):
         ended = tierd(capsys, verb, *place, "--to", tmp_path / "to")
         assert (ended.code, ended.out) == (4, ""), "the wrong bucket, as for every verb"
@@ -116,8 +116,8 @@ def test_a_bucket_that_does_not_answer_gives_5(capsys: pytest.CaptureFixture[str
 @pytest.mark.parametrize(
     ("words", "line"),
     [
-        (["--sample", "0%"], "is not a share from 0.01% to 100%"),
-        (["--sample", "all"], "is not a share"),
+        (["--sample", "0%"], "is not a percentage from 0.01% to 100%"),
+        (["--sample", "all"], "is not a percentage"),
         (["--budget-bytes", "5GB"], "sizes are binary"),
         (["--budget-requests", "0"], "0 is not in the range"),
         ([], "say where the logs lie"),
@@ -138,9 +138,9 @@ def test_a_daemon_is_told_what_to_heal(capsys: pytest.CaptureFixture[str], bucke
     assert (request["do"], request["partition"]) == ("look_into", 0)
     assert request["ranges"][0][0] == int(lost.name[:20])
     assert ended.code == 1
-    assert "the daemon reads 1 segments again" in ended.err
+    assert "the daemon is rechecking 1 segments" in ended.err
     ended = tierd(capsys, "verify", "--remote", f"file:{bucket}", "--heal")
-    assert (ended.code, "--heal goes with the place of a tierd" in ended.err) == (2, True)
+    assert (ended.code, "--heal requires a running tierd" in ended.err) == (2, True)
 
 
 def test_a_report_is_one_document_though_nobody_can_heal(
@@ -151,7 +151,7 @@ def test_a_report_is_one_document_though_nobody_can_heal(
     words: list[str | Path] = ["verify", "--remote", f"file:{bucket}", "--state", tmp_path / "s", "--heal", "--json"]
     ended = tierd(capsys, *words)
     assert (ended.code, json.loads(ended.out)["verdict"]) == (1, "FAILURE")
-    assert "no tierd runs there" in ended.err
+    assert "no daemon is running" in ended.err
     with answering(tmp_path / "s", {"error": "no claim", "exit": 5}):
         ended = tierd(capsys, *words)
     assert (ended.code, json.loads(ended.out)["verdict"]) == (5, "FAILURE")

@@ -99,7 +99,7 @@ def test_rules_that_cannot_be_exported_until_a_restart_are_reported(registry: Re
 def test_a_silent_bucket_keeps_what_it_has_for_a_later_start(registry: Registry) -> None:
     tier = Tier(claim=Claim(state=ClaimState.PENDING, epoch=1), kept=[ENFORCED])
     owe(registry, earlier=False)
-    with pytest.raises(StartRefused, match="does not answer"):
+    with pytest.raises(StartRefused, match="bucket is unreachable"):
         asyncio.run(settle(registry, tier, OPEN))
     asyncio.run(settle(registry, tier, CLOSED))
     tier.claim = Claim(state=ClaimState.HELD, epoch=1)
@@ -132,5 +132,5 @@ def test_no_start_opens_what_was_closed(
 
 def test_broken_rules_are_a_matter_for_a_person(registry: Registry) -> None:
     owe(registry, earlier=True)
-    with pytest.raises(StartRefused, match="those before them count"):
+    with pytest.raises(StartRefused, match="remove that object to use the previous backup"):
         asyncio.run(settle(registry, Tier(trouble=CorruptFile("the/key", 0, "cut")), CLOSED))

@@ -122,7 +122,7 @@ def test_a_fetch_may_say_the_topics_id(client: Client) -> None:
 
 def test_nothing_can_be_written(client: Client) -> None:
     refused = client.produce("plain", batch())
-    assert (refused.error_code, "only read" in refused.error_message) == (REFUSED, True)
+    assert (refused.error_code, "read-only" in refused.error_message) == (REFUSED, True)
     assert client.produce("plain", None).error_code == REFUSED
     assert client.create("new").error_code == REFUSED
     delete = client.call(20, 4, topic_names=["plain"], timeout=1000)

@@ -250,7 +250,7 @@ def test_a_state_directory_serves_one_mode(tmp_path: Path) -> None:
     options = Options(data=(tmp_path / "data",), state=tmp_path / "state", listen="127.0.0.1:0")
     opened = Opened(load(options, need_data=True))
     try:
-        with pytest.raises(StartRefused, match="mode archive"):
+        with pytest.raises(StartRefused, match="used in archive mode"):
             opened.open()
     finally:
         opened.close(clean=False)

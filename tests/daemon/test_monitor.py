@@ -69,11 +69,11 @@ def test_what_is_wrong_is_said_everywhere(broker: Running, client: Client) -> No
     broker.log("t", 7).compaction.problem = "the CRC does not match"
     problems, health, counted = said(broker)
     assert [row["where"] for row in problems] == [f"t-{number}" for number in range(8)]
-    assert problems[0]["detail"] == "takes no appends: an fsync failed; restart to recover from the disk"
+    assert problems[0]["detail"] == "rejects writes: an fsync failed; restart tierd to recover the log"
     assert (counted["failed"], counted["uncleanable"]) == (7, 1)
     assert health.state is HealthState.DEGRADED
-    assert "t-7: could not be cleaned: the CRC does not match" in health.reasons
-    assert "2 more are failed" in health.reasons
+    assert "t-7: compaction failed: the CRC does not match" in health.reasons
+    assert "2 more problems of kind 'failed'" in health.reasons
     for number in range(7):
         broker.log("t", number).failed = None
 

@@ -45,7 +45,7 @@ def test_what_is_here_is_not_recovered_over(registry: Registry, there: Directory
 
 def test_nor_is_a_registry_that_knows_topics(registry: Registry) -> None:
     registry.add(TopicRow(id=Uuid(b"t" * 16), name="t", partitions=1, created_ms=1))
-    with pytest.raises(StartRefused, match=r"knows topics, t among them.*--lost DIR"):
+    with pytest.raises(StartRefused, match=r"has topics, such as t:.*--lost DIR"):
         begin(registry, Directory())
 
 

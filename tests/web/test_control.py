@@ -61,7 +61,15 @@ def test_an_error_becomes_the_answer_with_its_exit_code(tmp_path: Path, error: E
 
 @pytest.mark.parametrize(
     "raw",
-    [b"\n", b"{}\n", b'{"do":"unknown"}\n', b"[1]\n", b'{"do":[]}\n', b"\xff\n", b"x" * (2 * MAX_REQUEST_BYTES) + b"\n"],
+    [
+        b"\n",
+        b"{}\n",
+        b'{"do":"unknown"}\n',
+        b"[1]\n",
+        b'{"do":[]}\n',
+        b"\xff\n",
+        b"x" * (2 * MAX_REQUEST_BYTES) + b"\n",
+    ],
 )
 def test_nonsense_is_answered_and_does_no_harm(tmp_path: Path, raw: bytes) -> None:
     async def run() -> None:

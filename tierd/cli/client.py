@@ -17,14 +17,14 @@ class NotRunning(TierdError):
     """No daemon listens on the control socket."""
 
     def __init__(self, path: Path) -> None:
-        super().__init__(f"tierd is not running (cannot connect to {path}); start it with `tierd serve`")
+        super().__init__(f"no daemon is running (cannot connect to {path}); start it with `tierd serve`")
 
 
 class NoPlace(NotRunning, Usage):
     """The state directory does not exist, which usually means that its path was mistyped."""
 
     def __init__(self, path: Path) -> None:
-        Usage.__init__(self, f"tierd is not running: no state directory at {path.parent}; check --data, --state or -c")
+        Usage.__init__(self, f"no daemon is running: no state directory at {path.parent}; check --data, --state or -c")
 
 
 class Refused(TierdError):
@@ -59,7 +59,7 @@ def ask(
                     return Reply(response["result"], response["exit"])
         except ConnectionError:
             pass  # handled like a connection that closes without a response
-    raise Refused("tierd exited before it responded", Exit.FAILED)
+    raise Refused("the daemon exited before it responded", Exit.FAILED)
 
 
 def _connect(path: Path) -> socket.socket:

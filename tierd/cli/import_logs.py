@@ -42,7 +42,7 @@ _HOLDER = "import_id"
 _PATH = click.Path(path_type=Path)
 
 
-@click.command("import", epilog="Example: tierd import --from kafka-logs --remote s3://my-bucket/logs/ --state state")
+@click.command("import", epilog="Example: tierd import --from logs --remote s3://my-bucket/ --state state")
 @click.option("--from", "sources", metavar="DIR", type=_PATH, multiple=True, required=True,
               help="Kafka log directory, which is only read; may be repeated.")  # fmt: skip
 @click.option("--remote", metavar="URL", required=True, help="Bucket URL: s3://BUCKET/PREFIX/ or file:DIR.")

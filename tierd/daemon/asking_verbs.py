@@ -1,4 +1,4 @@
-"""What the control socket does for `tierd why`, `cost` and `retention --dry-run`, as JSON values; nothing changes."""
+"""Control socket handlers for the read-only commands `why`, `cost` and `retention`, and for parts of `status`."""
 
 import asyncio
 from collections.abc import Callable
@@ -27,174 +27,176 @@ from tierd.tiering.why import Why, document, why_local, why_uncopied
 from tierd.web.control import Handler, Progress, Request
 from tierd.web.control import Outcome as Answer
 
-Answers = tuple[Why | None, Why | None, Why | None]
+_Explanations = tuple[Why | None, Why | None, Why | None]
 
-_ANSWER_S = 5.0
-"""So long status waits for what the tierer knows of the bucket."""
-_A_TURN = 100
-"""Partitions looked at before the loop serves others again."""
+_STATUS_TIMEOUT_S = 5.0
+"""How long `status` waits for the tierer's information about the bucket."""
+_PARTITIONS_PER_TURN = 100
+"""The number of partitions to examine before yielding to the event loop."""
 
 
 class AskingVerbs:
-    """Loop thread only."""
+    """Event loop thread only."""
 
-    def __init__(self, broker: Broker, link: TierLink | None, tiered: Callable[[], TierLink]) -> None:
-        """*tiered* gives the tierer, or raises what the verb ends with."""
+    def __init__(self, broker: Broker, link: TierLink | None, require_tierer: Callable[[], TierLink]) -> None:
+        """*require_tierer* returns the tierer client, or raises the error with which the command fails."""
         self._broker = broker
         self._link = link
-        self._tiered = tiered
+        self._require_tierer = require_tierer
 
     def handlers(self) -> dict[str, Handler]:
         return {"retention": self._retention, "cost": self._cost, "why": self._why}
 
-    async def _ask(self, request: TiererRequest[Reply]) -> Reply:
-        link = self._tiered()
+    async def _call_tierer(self, request: TiererRequest[Reply]) -> Reply:
+        link = self._require_tierer()
         return await unless(link.call(request), lambda: link.heart.silence)
 
     async def _cost(self, request: Request, progress: Progress) -> Answer:
-        """{month}: None is this one."""
+        """Handle {month}. None means the current month."""
         if self._link is None:
-            raise Usage("this tierd runs without a bucket: nothing costs anything")
+            raise Usage("tierd runs without a bucket, so there are no costs to report")
         link, settings = self._link, self._broker.settings
         month = request.get("month") or month_of(self._broker.partitions.clock.now_ms())
         used = await unless(link.call(m.GetUsage(month)), lambda: link.heart.silence)
-        stored = () if settings.is_archive else await self._ask(m.GetStored())
-        storage_class = settings.remote.s3.storage_class.log  # nearly all bytes are these
+        stored = () if settings.is_archive else await self._call_tierer(m.GetStored())
+        storage_class = settings.remote.s3.storage_class.log  # `.log` objects hold nearly all bytes
         return Answer(cost_document(settings.prices, used, stored, month=month, storage_class=storage_class))
 
     async def _retention(self, request: Request, progress: Progress) -> Answer:
-        """{within_ms, topic}: what goes up to *within_ms* from now."""
+        """Handle {within_ms, topic}: preview what retention deletes within that time."""
         within_ms, topic = int(request["within_ms"]), request.get("topic")
-        trouble, (outlooks, unread) = None, await self._untiered(within_ms, topic)
+        blocker, (previews, unread) = None, await self._preview_untiered(within_ms, topic)
         if self._link is not None:
-            found = await self._ask(m.PreviewRetention(within_ms, topic))
-            trouble = found.trouble
-            outlooks += found.outlooks
-        if topic is not None and not outlooks and self._broker.partitions.topic(topic) is None:
-            raise Usage(f"there is no topic {topic!r}")  # nor anything left of a deleted one
-        outlooks.sort(key=lambda one: (one.topic, one.part.partition))
+            reply = await self._call_tierer(m.PreviewRetention(within_ms, topic))
+            blocker = reply.trouble
+            previews += reply.outlooks
+        if topic is not None and not previews and self._broker.partitions.topic(topic) is None:
+            raise Usage(f"there is no topic {topic!r}")  # not even a deleted one with remaining objects
+        previews.sort(key=lambda preview: (preview.topic, preview.part.partition))
         document = {
             "running": True,
             "now_ms": self._broker.partitions.clock.now_ms(),
             "within_ms": within_ms,
-            "trouble": trouble,
+            "trouble": blocker,
             "unread": unread,
-            "partitions": [one.document() for one in outlooks],
+            "partitions": [preview.document() for preview in previews],
         }
         return Answer(document)
 
-    async def _untiered(self, within_ms: int, topic: str | None) -> tuple[list[Outlook], list[str]]:
-        """Of partitions that the bucket does not hold: what the broker's own pass lets go, and which it cannot read."""
-        found, unread = [], []
-        async for partition in in_turns(list(self._broker.partitions), _A_TURN):
+    async def _preview_untiered(self, within_ms: int, topic: str | None) -> tuple[list[Outlook], list[str]]:
+        """Return the previews of the partitions that are not tiered, and errors for those that cannot be read."""
+        previews, unread = [], []
+        async for partition in in_turns(list(self._broker.partitions), _PARTITIONS_PER_TURN):
             if topic is not None and partition.name.topic != topic:
                 continue
             try:
-                found.append(self._outlook(partition, within_ms))
+                previews.append(self._preview(partition, within_ms))
             except (TierdError, OSError) as error:
                 unread.append(f"{partition}: {error}")
-        return [one for one in found if one is not None and not one.is_empty], unread
+        return [preview for preview in previews if preview is not None and not preview.is_empty], unread
 
-    def _outlook(self, partition: Partition, within_ms: int) -> Outlook | None:
+    def _preview(self, partition: Partition, within_ms: int) -> Outlook | None:
         if partition.deleted or partition.offline or partition.remote is not None:
             return None
         if self._link is not None and partition.tiered:
             return None
         view, now_ms = partition.view(), self._broker.partitions.clock.now_ms()
-        leaving = going(view, now_ms, now_ms + within_ms)
-        return outlook_of_untiered(view, leaving, now_ms=now_ms, within_ms=within_ms)
+        expiring = going(view, now_ms, now_ms + within_ms)
+        return outlook_of_untiered(view, expiring, now_ms=now_ms, within_ms=within_ms)
 
-    # --- why ----------------------------------------------------------------------------------------------------------
     async def _why(self, request: Request, progress: Progress) -> Answer:
-        """{topic, partition}: why the next segment is not copied, the oldest local one on the disk, the oldest remote
-        one in the bucket."""
+        """Handle {topic, partition}: explain what blocks the next upload, eviction and remote delete."""
         topic, number = str(request["topic"]), int(request["partition"])
         partitions = self._broker.partitions
         partition = partitions.get(topic, number)
-        known = partitions.topic(topic)
-        away = None if known is None else known.offline.get(number)
-        failures = [one for one in (await all_failures(self._broker, self._link))[0] if one.affects(topic, number)]
-        unarchived = next((one for one in failures if one.operation is Operation.ARCHIVE and one.topic), None)
-        if away is not None:
-            answers: Answers = (Why(reason="offline", detail=away.reason), None, None)
+        topic_state = partitions.topic(topic)
+        outage = None if topic_state is None else topic_state.offline.get(number)
+        failures = [
+            failed for failed in (await all_failures(self._broker, self._link))[0] if failed.affects(topic, number)
+        ]
+        unarchived = next(
+            (failed for failed in failures if failed.operation is Operation.ARCHIVE and failed.topic), None
+        )
+        if outage is not None:
+            answers: _Explanations = (Why(reason="offline", detail=outage.reason), None, None)
         elif unarchived is not None and (partition is None or partition.archived):
-            answers = await self._answers_if_known(partition)
+            answers = await self._explain_if_known(partition)
             answers = (Why(reason="unarchived", detail=printable(unarchived.error)), *answers[1:])
         elif partition is None:
             raise Usage(f"there is no partition {topic}-{number}")
         else:
-            answers = await self._answers(partition)
+            answers = await self._explain(partition)
         names = ("copy", "local", "remote")
         documents = {name: document(why) for name, why in zip(names, answers, strict=True)}
         return Answer({**documents, "failures": [failure.row() for failure in failures]})
 
-    async def _answers_if_known(self, partition: Partition | None) -> Answers:
+    async def _explain_if_known(self, partition: Partition | None) -> _Explanations:
         """The tierer may not know a partition that it cannot archive."""
         try:
-            return (None, None, None) if partition is None else await self._answers(partition)
+            return (None, None, None) if partition is None else await self._explain(partition)
         except Usage:
             return None, None, None
 
-    async def _answers(self, partition: Partition) -> Answers:
+    async def _explain(self, partition: Partition) -> _Explanations:
         waiting = local_waiting(partition, has_tier=self._link is not None)
         if waiting is not None and partition.remote is None:
-            return self._alone(partition, waiting)
+            return self._explain_locally(partition, waiting)
         try:
-            found = await self._ask(m.ExplainPartition(partition.id))
+            reply = await self._call_tierer(m.ExplainPartition(partition.id))
         except RemoteUnavailable as error:
-            return self._alone(partition, Waiting(WaitReason.UNKNOWN, str(error)))
-        copy, local = found.copy, found.local
+            return self._explain_locally(partition, Waiting(WaitReason.UNKNOWN, str(error)))
+        copy, local = reply.copy, reply.local
         if copy is not None and copy.reason == "pinned":
-            copy = replace(copy, detail=f"{copy.detail}; {await self._transaction(partition)}")
-        return copy, local, found.remote
+            copy = replace(copy, detail=f"{copy.detail}; {await self._describe_transaction(partition)}")
+        return copy, local, reply.remote
 
-    def _alone(self, partition: Partition, waiting: Waiting) -> Answers:
+    def _explain_locally(self, partition: Partition, waiting: Waiting) -> _Explanations:
         view = partition.view()
         local = why_local(view, (), now_ms=self._broker.partitions.clock.now_ms(), trouble=None, waiting=waiting)
         return why_uncopied(view, waiting, view.closed), local, None
 
-    async def _transaction(self, partition: Partition) -> str:
-        """Whose it is, since when, and when it ends at the latest."""
+    async def _describe_transaction(self, partition: Partition) -> str:
+        """Describe the oldest open transaction: its transactional id, start time and timeout."""
         oldest = partition.log.first_open
         if oldest is None:
-            return "it has ended by now"
+            return "the transaction has ended in the meantime"
         first, producer_id = oldest
         try:
-            every = await self._broker.parts.transactions.listed()
+            transactions = await self._broker.parts.transactions.listed()
         except Refused:
-            return "its coordinator cannot be asked now"
-        for name, one in every.items():
-            if one.producer_id == producer_id and one.started_ms is not None and not one.decided:
-                ends = utc(one.started_ms + one.timeout_ms)
-                return f"transactional id {name}, open since {utc(one.started_ms)}, aborted at {ends} at the latest"
+            return "the transaction coordinator is unavailable"
+        for name, txn in transactions.items():
+            if txn.producer_id == producer_id and txn.started_ms is not None and not txn.decided:
+                deadline = utc(txn.started_ms + txn.timeout_ms)
+                return f"transactional id {name}, open since {utc(txn.started_ms)}, aborted at {deadline} at the latest"
         return (
-            f"no coordinator knows of it, so nobody will end it: kafka-transactions.sh abort --topic "
-            f"{partition.name.topic} --partition {partition.name.partition} --start-offset {first} does"
+            "no coordinator knows this transaction, so it will not time out; end it with kafka-transactions.sh "
+            f"abort --topic {partition.name.topic} --partition {partition.name.partition} --start-offset {first}"
         )
 
 
 async def conditions(link: TierLink | None, *, archive: bool) -> dict[str, object] | None:
-    """What is to be said of the bucket as a whole; None when nobody knows."""
+    """Return the bucket's configuration notes and refused deletes, or None if the tierer cannot report them."""
     if link is None or archive or not link.ready:
         return None
     try:
-        async with asyncio.timeout(_ANSWER_S):
-            found = await link.call(m.GetConditions())
+        async with asyncio.timeout(_STATUS_TIMEOUT_S):
+            reply = await link.call(m.GetConditions())
     except (RemoteUnavailable, TimeoutError):
         return None
-    return {"notes": list(found.notes), "delete_refused": [asdict(one) for one in found.refused]}
+    return {"notes": list(reply.notes), "delete_refused": [asdict(refusal) for refusal in reply.refused]}
 
 
 async def fleet(link: TierLink | None) -> list[dict[str, object]]:
-    """What the tierds beside a Kafka cluster have said of themselves; empty where the logs are a tierd's own."""
+    """Return the reports that watch-mode instances have stored in the bucket. Own mode has none."""
     if link is None or not link.polls_bucket or not link.ready:
         return []
     try:
-        async with asyncio.timeout(_ANSWER_S):
-            found = await link.call(m.GetFleet())
+        async with asyncio.timeout(_STATUS_TIMEOUT_S):
+            reply = await link.call(m.GetFleet())
     except (RemoteUnavailable, TimeoutError):
         return []
     return [
-        {**asdict(one), "owns": sorted(name for name, node in found.owners.items() if node == one.node)}
-        for one in found.nodes
+        {**asdict(report), "owns": sorted(name for name, node in reply.owners.items() if node == report.node)}
+        for report in reply.nodes
     ]

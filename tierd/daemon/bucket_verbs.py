@@ -1,6 +1,6 @@
-"""What the control socket does for `tierd sweep`, `gaps`, `pause`, `resume` and `verify --heal`, as JSON values.
+"""Control socket handlers for `sweep`, `gaps`, `pause`, `resume` and `verify --heal`.
 
-No verb waits for a tierer that is silent.
+No command keeps waiting for an unresponsive tierer.
 """
 
 import asyncio
@@ -24,7 +24,7 @@ from tierd.web.control import Outcome as Answer
 
 Result = TypeVar("Result")
 
-_LOOK_S = 0.5
+_POLL_S = 0.5
 
 EXITS = {
     Outcome.DONE: Exit.DONE,
@@ -37,17 +37,17 @@ EXITS = {
 
 
 class Silent(RemoteUnavailable):
-    """The work was given up: there is trouble, which the text names."""
+    """A wait for the tierer was abandoned. The message is the reason."""
 
 
-async def unless(work: Coroutine[Any, Any, Result], trouble: Callable[[], str | None]) -> Result:
-    """What *work* gives. Raises Silent as soon as *trouble* has something to say."""
+async def unless(work: Coroutine[Any, Any, Result], get_error: Callable[[], str | None]) -> Result:
+    """Return the result of *work*. Cancel it and raise WaitAborted as soon as *get_error* returns a message."""
     task = asyncio.ensure_future(work)
     try:
-        while not (await asyncio.wait({task}, timeout=_LOOK_S))[0]:
-            why = trouble()
-            if why is not None:
-                raise Silent(why)
+        while not (await asyncio.wait({task}, timeout=_POLL_S))[0]:
+            reason = get_error()
+            if reason is not None:
+                raise Silent(reason)
         return task.result()
     finally:
         task.cancel()
@@ -55,29 +55,29 @@ async def unless(work: Coroutine[Any, Any, Result], trouble: Callable[[], str | 
 
 
 class BucketVerbs:
-    """Loop thread only."""
+    """Event loop thread only."""
 
-    def __init__(self, tiered: Callable[[], TierLink]) -> None:
-        """*tiered* gives the tierer, or raises what the verb ends with."""
-        self._tiered = tiered
+    def __init__(self, require_tierer: Callable[[], TierLink]) -> None:
+        """*require_tierer* returns the tierer client, or raises the error with which the command fails."""
+        self._require_tierer = require_tierer
 
     def handlers(self) -> dict[str, Handler]:
         return {
             "sweep": self._sweep,
-            "look_into": self._look_into,
+            "look_into": self._recheck,
             "gaps": self._gaps,
             "accept_gap": self._accept_gap,
             "pause": self._pause,
             "resume": self._resume,
         }
 
-    async def _ask(self, request: TiererRequest[Reply]) -> Reply:
-        link = self._tiered()
+    async def _call_tierer(self, request: TiererRequest[Reply]) -> Reply:
+        link = self._require_tierer()
         return await unless(link.call(request), lambda: link.heart.silence)
 
     async def _sweep(self, request: Request, progress: Progress) -> Answer:
-        dry, purge = bool(request.get("dry_run")), bool(request.get("purge"))
-        result = await self._ask(m.SweepBucket(dry, purge))
+        dry_run, purge = bool(request.get("dry_run")), bool(request.get("purge"))
+        result = await self._call_tierer(m.SweepBucket(dry_run, purge))
         return Answer(
             {
                 "outcome": str(result.outcome),
@@ -86,25 +86,25 @@ class BucketVerbs:
                 "deleted": result.gone,
                 "bytes": result.bytes,
                 "unexplained": result.unexplained,
-                "leftovers": [_leftover(row) for row in result.rows],
+                "leftovers": [_leftover_row(row) for row in result.rows],
                 "versions": result.versions,
                 "version_bytes": result.version_bytes,
-                "delete_refused": [asdict(one) for one in result.refused],
+                "delete_refused": [asdict(refusal) for refusal in result.refused],
             },
             EXITS[result.outcome],
         )
 
-    async def _look_into(self, request: Request, progress: Progress) -> Answer:
-        """`tierd verify --heal`: {topic_id, partition, ranges: [[start, stop]]}; how many segments are read again."""
-        part = PartitionId(Uuid.parse(str(request["topic_id"])), int(request["partition"]))
+    async def _recheck(self, request: Request, progress: Progress) -> Answer:
+        """Handle {topic_id, partition, ranges: [[start, stop]]} from `verify --heal`. Count the rechecked segments."""
+        partition_id = PartitionId(Uuid.parse(str(request["topic_id"])), int(request["partition"]))
         ranges = [(int(start), int(stop)) for start, stop in request["ranges"]]
         segments = 0
         for start, stop in ranges:
-            segments += await self._ask(m.RecheckRange(part, start, stop))
+            segments += await self._call_tierer(m.RecheckRange(partition_id, start, stop))
         return Answer({"segments": segments})
 
     async def _pause(self, request: Request, progress: Progress) -> Answer:
-        """{why, since_ms}."""
+        """Handle {why, since_ms}."""
         pause = Pause(since_ms=int(request["since_ms"]), why=str(request["why"]))
         return await self._set_pause(pause, request)
 
@@ -112,34 +112,34 @@ class BucketVerbs:
         return await self._set_pause(None, request)
 
     async def _set_pause(self, pause: Pause | None, request: Request) -> Answer:
-        dry = bool(request.get("dry_run"))
-        found = await self._ask(m.SetPause(pause, dry))
-        now = found.before if dry else found.after
+        dry_run = bool(request.get("dry_run"))
+        reply = await self._call_tierer(m.SetPause(pause, dry_run))
+        current = reply.before if dry_run else reply.after
         return Answer(
             {
-                "paused": now is not None,
-                "since_ms": None if now is None else now.since_ms,
-                "why": None if now is None else now.why,
-                "changed": found.before != found.after,
-                "segments": found.segments,
-                "bytes": found.bytes,
-                "under_way": found.under_way,
+                "paused": current is not None,
+                "since_ms": None if current is None else current.since_ms,
+                "why": None if current is None else current.why,
+                "changed": reply.before != reply.after,
+                "segments": reply.segments,
+                "bytes": reply.bytes,
+                "under_way": reply.under_way,
             }
         )
 
     async def _gaps(self, request: Request, progress: Progress) -> Answer:
-        return _gap_rows(await self._ask(m.GetGaps()))
+        return _gap_rows(await self._call_tierer(m.GetGaps()))
 
     async def _accept_gap(self, request: Request, progress: Progress) -> Answer:
         names = ("topic", "partition", "start", "stop", "who", "why")
-        facts = {name: request[name] for name in names}
-        return _gap_rows(await self._ask(m.AcceptGap(**facts, dry=bool(request.get("dry_run")))))
+        fields = {name: request[name] for name in names}
+        return _gap_rows(await self._call_tierer(m.AcceptGap(**fields, dry=bool(request.get("dry_run")))))
 
 
 def _gap_rows(gaps: tuple[GapRow, ...]) -> Answer:
     return Answer([asdict(row) for row in gaps])
 
 
-def _leftover(row: SweptRow) -> dict[str, object]:
-    facts = {"kind": row.kind, "keys": list(row.keys), "bytes": row.bytes, "why": row.why}
-    return {**facts, "deleted": row.gone, "refused": row.refused, "until_ms": row.until_ms}
+def _leftover_row(row: SweptRow) -> dict[str, object]:
+    fields = {"kind": row.kind, "keys": list(row.keys), "bytes": row.bytes, "why": row.why}
+    return {**fields, "deleted": row.gone, "refused": row.refused, "until_ms": row.until_ms}

@@ -14,7 +14,7 @@ from tierd.tiering.link import TierLink
 
 
 async def all_failures(broker: Broker, link: TierLink | None) -> tuple[list[Failure], list[Problem]]:
-    """All failures, and the problems that they add to those of `broker.problems`."""
+    """Return all archiving failures, and the problems that they add to the broker's own."""
     if link is None:
         return [], []
     remote = [*export_failures(broker), *await _tierer_failures(link)]
@@ -22,12 +22,12 @@ async def all_failures(broker: Broker, link: TierLink | None) -> tuple[list[Fail
 
 
 def export_failures(broker: Broker) -> list[Failure]:
-    """Group and access files that the broker could not produce. The tierer records failed writes."""
+    """Return the failures to produce group and ACL backups. Failures to write them are recorded by the tierer."""
     return [export.failure for export in broker.parts.exports if export.failure is not None]
 
 
 async def _tierer_failures(link: TierLink) -> tuple[Failure, ...]:
-    """Empty while the tierer is unresponsive, which `TierLink.trouble` reports."""
+    """Return nothing while the tierer is unresponsive, which is reported separately."""
     if link.heart.silence is not None:
         return ()
     try:
@@ -38,7 +38,7 @@ async def _tierer_failures(link: TierLink) -> tuple[Failure, ...]:
 
 
 def _problems(failures: Iterable[Failure]) -> list[Problem]:
-    """Refused deletes are left out: the status document has its own list of them."""
+    """Convert failures to problems, except refused deletes, which have their own list in the status document."""
     return [
         Problem(
             Kind.UNARCHIVED if failure.operation is Operation.ARCHIVE else Kind.FAILING, failure.where, failure.detail

@@ -1,4 +1,4 @@
-"""What consumer groups have committed, and access rules, to the bucket and back: by way of the tierer."""
+"""Writes and reads the bucket's backups of consumer group offsets and ACLs, through the tierer."""
 
 from tierd.remote.access import AccessFile, parse_access
 from tierd.remote.groups import GroupFile, parse_groups
@@ -9,7 +9,7 @@ from tierd.tiering.link import TierLink
 
 
 class KeptFiles:
-    """The broker's GroupsTier and AccessTier. Loop thread only. Raises RemoteUnavailable."""
+    """The broker's OffsetBackupStore and AccessBackupStore. Event loop thread only. Methods raise RemoteUnavailable."""
 
     def __init__(self, link: TierLink) -> None:
         self._link = link
@@ -19,25 +19,17 @@ class KeptFiles:
         return self._link.claim
 
     async def keep_groups(self, raw: bytes) -> None:
-        """Write a group file."""
-        await self._keep(Series.GROUPS, raw)
+        await self._link.call(m.WriteBackup(Series.GROUPS, raw))
 
     async def newest_groups(self) -> GroupFile | None:
-        """The newest one in the bucket that is whole; None when there is none."""
-        raw = await self._newest(Series.GROUPS)
+        """Return the newest intact group offset backup, or None."""
+        raw = await self._link.call(m.ReadBackup(Series.GROUPS))
         return None if raw is None else parse_groups(raw, "the newest group file")
 
     async def keep_access(self, raw: bytes) -> None:
-        """Write an access file."""
-        await self._keep(Series.ACCESS, raw)
+        await self._link.call(m.WriteBackup(Series.ACCESS, raw))
 
     async def newest_access(self) -> AccessFile | None:
-        """The newest one in the bucket; None when there is none. Raises CorruptFile, too."""
-        raw = await self._newest(Series.ACCESS)
+        """Return the newest ACL and quota backup, or None. Raise CorruptFile if it cannot be parsed."""
+        raw = await self._link.call(m.ReadBackup(Series.ACCESS))
         return None if raw is None else parse_access(raw, "the newest access file")
-
-    async def _keep(self, series: Series, raw: bytes) -> None:
-        await self._link.call(m.WriteBackup(series, raw))
-
-    async def _newest(self, series: Series) -> bytes | None:
-        return await self._link.call(m.ReadBackup(series))

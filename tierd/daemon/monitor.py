@@ -1,4 +1,4 @@
-"""What /health, /metrics and systemd's status line say, computed from state when they ask."""
+"""Computes /health, /metrics and the systemd status line on demand from the state of the broker and the tierer."""
 
 import asyncio
 from collections import Counter
@@ -21,36 +21,36 @@ from tierd.web.health import Health, HealthState
 from tierd.web.metrics import Sample, broker_samples, partition_samples
 from tierd.wire.api import ApiKey
 
-_NAMED = 5
-"""So many problems of a kind /health gives in full; `tierd status` has all."""
+_MAX_LISTED = 5
+"""How many problems of each kind /health lists. `tierd status` lists all."""
 
 
 class Monitor:
-    """Loop thread only; each call is quick and changes nothing."""
+    """Event loop thread only. All methods are fast and read-only."""
 
     def __init__(self, broker: Broker, link: TierLink | None) -> None:
         self._broker = broker
         self._link = link
 
     def summary(self) -> str:
-        """One line for people."""
+        """Return the status line for systemd."""
         claim = "no bucket" if self._link is None else f"claim {self._link.claim.state}"
         if self._broker.settings.is_archive:
-            claim = "an archive, only read"
+            claim = "archive mode (read-only)"
         elif self._broker.settings.is_watch:
-            claim = f"beside node {self._broker.settings.node_id} of a Kafka cluster"
+            claim = f"watch mode for Kafka node {self._broker.settings.node_id}"
         elif self._link is not None and self._link.heart.paused:
             claim += ", copying is paused (tierd resume)"
-        if self._slowed():
-            claim += ", little room on disk: producers are slowed"
+        if self._throttled_directories():
+            claim += ", low on disk space: producers are throttled"
         connections = self._broker.server.connections
-        return f"{self._partitions} partitions, {connections} connections, {claim}"
+        return f"{self._partition_count} partitions, {connections} connections, {claim}"
 
-    def _slowed(self) -> list[Home]:
+    def _throttled_directories(self) -> list[Home]:
         return self._broker.parts.slow_disks.slowed()
 
     @property
-    def _partitions(self) -> int:
+    def _partition_count(self) -> int:
         return len(self._broker.partitions) + len(self._broker.partitions.read_only)
 
     async def refresh(self) -> None:
@@ -62,19 +62,23 @@ class Monitor:
         failing, degraded = self._reasons()
         state = HealthState.FAILING if failing else HealthState.DEGRADED if degraded else HealthState.OK
         claim = None if self._link is None else str(self._link.claim.state)
-        facts = {"version": __version__, "epoch": self._broker.partitions.epoch, "claim": claim}
-        return Health(state, (*failing, *degraded), facts)
+        details = {"version": __version__, "epoch": self._broker.partitions.epoch, "claim": claim}
+        return Health(state, (*failing, *degraded), details)
 
     def _reasons(self) -> tuple[list[str], list[str]]:
         reserve = self._broker.settings.disk_reserve_bytes
-        homes = list(self._broker.partitions.homes)
+        directories = list(self._broker.partitions.homes)
         failing = [
-            f"no room in {home.path}: Produce is refused"
-            for home in homes
-            if (space := home.space()) is not None and space[1] < reserve
+            f"{directory.path} is full: Produce requests are rejected"
+            for directory in directories
+            if (space := directory.space()) is not None and space[1] < reserve
         ]
-        degraded = [f"{home.path} is offline: {home.reason}" for home in homes if not home.online]
-        degraded += [f"{home.path} has little room: producers are slowed" for home in self._slowed()]
+        degraded = [
+            f"{directory.path} is offline: {directory.reason}" for directory in directories if not directory.online
+        ]
+        degraded += [
+            f"{directory.path} is low on space: producers are throttled" for directory in self._throttled_directories()
+        ]
         degraded += [
             f"the certificate of listener {name} has expired"
             for name, expires_ms in self._broker.listeners.expiries_ms.items()
@@ -85,32 +89,32 @@ class Monitor:
             if claim.state is ClaimState.LOST:
                 failing.append(f"the bucket has another owner: {claim.detail}")
             elif claim.state is ClaimState.PENDING:
-                degraded.append(f"nothing is copied: {claim.detail}")
+                degraded.append(f"uploads are suspended: {claim.detail}")
             if self._link.trouble is not None:
                 degraded.append(self._link.trouble)
             degraded += self._link.heart.hindrances
             degraded += self._link.heart.failures
             degraded += map(str, export_failures(self._broker))
-        degraded += _in_few_words(problems(self._broker.partitions))
+        degraded += _summarize(problems(self._broker.partitions))
         return failing, degraded
 
     async def samples(self) -> Iterable[Sample]:
-        document, (failures, added) = await asyncio.gather(
+        document, (failures, failure_problems) = await asyncio.gather(
             status(self._broker.partitions, self._link), all_failures(self._broker, self._link)
         )
         rows = document["partitions"]
         assert isinstance(rows, list)
-        of_partitions = (sample for row in rows for sample in partition_samples(row))
+        per_partition = (sample for row in rows for sample in partition_samples(row))
         return [
             *self._process_samples(),
-            *self._problem_samples(added),
+            *self._problem_samples(failure_problems),
             *self._failure_samples(failures),
             *await self._bucket_samples(),
-            *of_partitions,
+            *per_partition,
         ]
 
     async def _bucket_samples(self) -> list[Sample]:
-        """What the tierer has asked of the bucket; nothing while it does not answer."""
+        """Return the tierer's bucket request counters, or nothing while it is unresponsive."""
         if self._link is None:
             return []
         link = self._link
@@ -119,7 +123,7 @@ class Monitor:
                 rows = await unless(link.call(m.GetUsage(since_start=True)), lambda: link.heart.silence)
         except (TierdError, TimeoutError):
             return []
-        return [sample for row in rows for sample in _usage(row)]
+        return [sample for row in rows for sample in _usage_samples(row)]
 
     def _process_samples(self) -> list[Sample]:
         broker, counters = self._broker, self._broker.counters
@@ -127,7 +131,7 @@ class Monitor:
             Sample("tierd_up", 1),
             Sample("tierd_build_info", 1, (__version__,)),
             Sample("tierd_owner_epoch", broker.partitions.epoch),
-            Sample("tierd_partitions", self._partitions),
+            Sample("tierd_partitions", self._partition_count),
             Sample("tierd_connections", broker.server.connections),
             *broker_samples(counters, lambda key: ApiKey(key).name),
             *(
@@ -146,13 +150,13 @@ class Monitor:
         yield Sample("tierd_fetch_session_evictions", sessions.evicted)
 
     def _directory_samples(self) -> Iterator[Sample]:
-        for home in self._broker.partitions.homes:
-            label, space = (str(home.path),), home.space()
-            yield Sample("tierd_directory_offline", int(not home.online), label)
+        for directory in self._broker.partitions.homes:
+            label, space = (str(directory.path),), directory.space()
+            yield Sample("tierd_directory_offline", int(not directory.online), label)
             yield Sample("tierd_disk_free_bytes", None if space is None else space[1], label)
-            if (slow := self._broker.parts.slow_disks).on:
-                yield Sample("tierd_disk_pause_seconds", slow.pause_of(home) / 1000, label)
-                yield Sample("tierd_disk_pause_milliseconds", slow.pause_of(home), label)
+            if (throttle := self._broker.parts.slow_disks).on:
+                yield Sample("tierd_disk_pause_seconds", throttle.pause_of(directory) / 1000, label)
+                yield Sample("tierd_disk_pause_milliseconds", throttle.pause_of(directory), label)
         yield Sample("tierd_moves", len(list(self._broker.moves)))
 
     def _failure_samples(self, failures: Sequence[Failure]) -> Iterator[Sample]:
@@ -160,10 +164,10 @@ class Monitor:
             counts = Counter(failure.operation for failure in failures)
             yield from (Sample("tierd_archiving_failures", counts[name], (name.value,)) for name in Operation)
 
-    def _problem_samples(self, added: Sequence[Problem]) -> Iterator[Sample]:
-        found = Counter(problem.kind for problem in (*problems(self._broker.partitions), *added))
+    def _problem_samples(self, failure_problems: Sequence[Problem]) -> Iterator[Sample]:
+        counts = Counter(problem.kind for problem in (*problems(self._broker.partitions), *failure_problems))
         for kind in Kind:
-            yield Sample("tierd_problems", found[kind], (str(kind),))
+            yield Sample("tierd_problems", counts[kind], (str(kind),))
 
     def _tier_samples(self) -> list[Sample]:
         if self._link is None:
@@ -181,7 +185,7 @@ class Monitor:
         ]
 
 
-def _usage(row: UsageRow) -> Iterator[Sample]:
+def _usage_samples(row: UsageRow) -> Iterator[Sample]:
     labels = (row.topic, row.operation)
     yield Sample("tierd_bucket_requests", row.requests, labels)
     if row.sent_bytes:
@@ -190,12 +194,12 @@ def _usage(row: UsageRow) -> Iterator[Sample]:
         yield Sample("tierd_bucket_received_bytes", row.received_bytes, labels)
 
 
-def _in_few_words(found: Sequence[Problem]) -> Iterator[str]:
-    """Each kind's first few by name: a whole disk of partitions is one sentence more, not thousands."""
+def _summarize(all_problems: Sequence[Problem]) -> Iterator[str]:
+    """List the first few problems of each kind and count the rest, because one failed disk can cause thousands."""
     by_kind: dict[Kind, list[Problem]] = {}
-    for problem in found:
+    for problem in all_problems:
         by_kind.setdefault(problem.kind, []).append(problem)
-    for kind, some in by_kind.items():
-        yield from map(str, some[:_NAMED])
-        if len(some) > _NAMED:
-            yield f"{len(some) - _NAMED} more are {kind}"
+    for kind, of_kind in by_kind.items():
+        yield from map(str, of_kind[:_MAX_LISTED])
+        if len(of_kind) > _MAX_LISTED:
+            yield f"{len(of_kind) - _MAX_LISTED} more problems of kind '{kind}'"

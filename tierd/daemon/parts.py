@@ -1,4 +1,4 @@
-"""Opens everything in the one safe order: locks, registry, logs, the bucket's claim, partitions, clients."""
+"""Assembles the daemon in the only safe order: locks, registry, logs, bucket claim, partitions, broker."""
 
 import logging
 from collections.abc import Callable, Sequence
@@ -45,18 +45,18 @@ log = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class Opened:
-    """What is open of a data directory and its state; blocking work, done in a thread before the loop owns it."""
+    """The data directories and the registry. They are opened in a thread, and belong to the event loop afterwards."""
 
     settings: Settings
     clock: Clock = field(default_factory=SystemClock)
     disk: Disk = field(default_factory=PosixDisk)
     tierer: Sequence[str] = COMMAND
-    """The command that runs one."""
+    """The command line that starts the tierer."""
     archivist: Sequence[str] = ARCHIVE_COMMAND
-    """And one for a bucket that is only read."""
+    """The command line that starts the tierer in archive mode."""
     on_progress: OnProgress = no_progress
     lost: Sequence[Path] = ()
-    """Data directories that are gone for good."""
+    """Data directories that the operator declared permanently lost."""
     _directories: DataDirectories = field(init=False)
     _registry: Registry | None = None
 
@@ -65,7 +65,7 @@ class Opened:
 
     @property
     def directories(self) -> list[LogDirectory]:
-        """Those that can be used."""
+        """The usable data directories."""
         return self._directories.usable
 
     @property
@@ -74,7 +74,7 @@ class Opened:
 
     @property
     def registry(self) -> Registry:
-        """Made once a data directory is locked: that lock guards the state directory, too."""
+        """Created only after a data directory is locked, because that lock also protects the state directory."""
         if self._registry is None:
             self._registry = Registry.open(self.settings.state_dir / REGISTRY)
         return self._registry
@@ -84,15 +84,15 @@ class Opened:
         return self.directories[0].cluster_id
 
     def open(self) -> None:
-        """Lock every data directory, see that all belongs together, then recover them side by side.
+        """Lock the data directories, check that they match the state directory, and recover them in parallel.
 
-        Raises StartRefused, DiskFull, OSError, and what `on_progress` raises; then `close` what is open.
+        Raise StartRefused, DiskFull, OSError, or an error of `on_progress`. The caller must then call `close`.
         """
         try:
             make_folder(self.disk, self.settings.state_dir)
         except OSError as error:
             raise StartRefused(
-                f"the state directory {self.settings.state_dir} cannot be made: {error.strerror}; say --state DIR"
+                f"cannot create the state directory {self.settings.state_dir}: {error.strerror}; pass --state DIR"
             ) from error
         ballast.look(self.settings.state_dir)
         self._registry = open_registry(self.settings.state_dir / REGISTRY)
@@ -113,15 +113,15 @@ class Opened:
         registered = topic_id_for(self.registry)
         return TopicIds(
             [
-                ("the registry", lambda topic: [one] if (one := registered(TopicPartition(topic, 0))) else []),
-                ("the other partitions", of_neighbours(one.path for one in self.directories)),
+                ("the registry", lambda topic: filter(None, [registered(TopicPartition(topic, 0))])),
+                ("the other partitions", of_neighbours(directory.path for directory in self.directories)),
                 ("the catalog", of_catalog(settings.state_dir / CATALOG)),
                 ("the bucket", of_bucket(settings.remote, self.disk, self.clock)),
             ]
         )
 
     def remember(self) -> None:
-        """The registry has everything that the directories hold."""
+        """Record the data directories. Call this once all their partitions are in the registry."""
         self._directories.remember(self.registry)
 
     def _lock(self, path: Path, cluster_id: str | None) -> LogDirectory:
@@ -136,49 +136,51 @@ class Opened:
         )
 
     def close(self, *, clean: bool) -> None:
-        """Every directory gets its chance; the first error is raised at the end."""
-        first: OSError | None = None
+        """Try to close every directory, and raise the first error at the end."""
+        first_error: OSError | None = None
         for directory in self.directories:
             try:
                 directory.close(clean)
             except OSError as error:
-                log.error("data directory not closed cleanly: %s", error, extra={"directory": str(directory.path)})
-                first = first or error
+                log.error("cannot close a data directory cleanly: %s", error, extra={"directory": str(directory.path)})
+                first_error = first_error or error
         if self._registry is not None:
             self._registry.close()
-        if first is not None:
-            raise first
+        if first_error is not None:
+            raise first_error
 
 
 async def assemble(
-    opened: Opened,
+    storage: Opened,
     *,
     take_over: bool = False,
     recover: bool = False,
-    going_on: Callable[[Callable[[], str]], None] = lambda text: None,
+    begin_phase: Callable[[Callable[[], str]], None] = lambda text: None,
 ) -> tuple[Broker, TierLink | None]:
-    """Claim the bucket, begin every partition above it, put the broker together. *going_on* is given what says how far
-    that is. Raises StartRefused."""
-    settings, registry, clock = opened.settings, opened.registry, opened.clock
-    recovering = recovery.begin(registry, opened.directories, settings.remote.url, asked_for=recover)
-    partitions = _loaded(opened)
+    """Claim the bucket, start each log at or after its remote end offset, and build the broker.
+
+    *begin_phase* receives a function that describes the progress of each slow phase. Raise StartRefused.
+    """
+    settings, registry, clock = storage.settings, storage.registry, storage.clock
+    recovering = recovery.begin(registry, storage.directories, settings.remote.url, asked_for=recover)
+    partitions = _load_partitions(storage)
     if take_over and recovering is None:
-        _want_a_copy(settings, partitions)
+        _require_partitions(settings, partitions)
     local_epoch = max((partition.log.leader_epoch for partition in partitions), default=-1)
     if settings.remote.url is None:
         await partitions.begin(local_epoch + 1, {}, None)
-        broker = _broker(opened, partitions, None)
+        broker = _build_broker(storage, partitions, None)
         await abort_inherited(partitions, broker.parts.markers)
         return broker, None
-    local = LocalLog(partitions, opened.clock)
-    local.tier = link = TierLink(tierer_options(settings), clock, command=opened.tierer)
-    going_on(_looking(clock))
+    local = LocalLog(partitions, storage.clock)
+    local.tier = link = TierLink(tierer_options(settings), clock, command=storage.tierer)
+    begin_phase(_describe_scan(clock))
     request = OpenRequest(
         views=tuple(partition.view() for partition in partitions),
         topics=tuple(_topic_states(partitions)),
         claimed=None,
         local_epoch=local_epoch,
-        identity=identity(*state.holder(registry, opened.directories)),
+        identity=identity(*state.holder(registry, storage.directories)),
         recover=take_over or recover,
         registry_epoch=state.last_epoch(registry),
         archive_id=state.archive_id(registry),
@@ -188,14 +190,14 @@ async def assemble(
     )
     report = await link.start(OwnSession(link, local, request))
     remote_binding.record_remote(registry, settings.remote, claimed=report.claim.state is ClaimState.HELD)
-    await _take_what_is_said(registry, partitions, local, link, report)
+    await _record_bucket_state(registry, partitions, local, link, report)
     try:
         await access.settle(registry, KeptFiles(link), settings.access)
         if recovering is not None:
             await recovering.take_topics(partitions, report)
-        going_on(partial(_begun, partitions))
+        begin_phase(partial(_describe_partition_start, partitions))
         await partitions.begin(report.claim.epoch, report.remotes, link, waiting=report.waiting, outside=report.outside)
-        broker = _broker(opened, partitions, link)
+        broker = _build_broker(storage, partitions, link)
         if recovering is not None:
             await recovering.finish(broker, link)
         await abort_inherited(partitions, broker.parts.markers)
@@ -206,71 +208,71 @@ async def assemble(
     return broker, link
 
 
-def _loaded(opened: Opened) -> Partitions:
-    settings = opened.settings
+def _load_partitions(storage: Opened) -> Partitions:
+    settings = storage.settings
     partitions = Partitions(
-        opened.registry,
-        opened.directories,
+        storage.registry,
+        storage.directories,
         settings.topic_defaults,
-        opened.clock,
+        storage.clock,
         node_id=settings.node_id,
-        unusable=opened.unusable,
+        unusable=storage.unusable,
     )
     partitions.load()
-    opened.remember()
+    storage.remember()
     return partitions
 
 
-def _want_a_copy(settings: Settings, partitions: Partitions) -> None:
-    """Raises StartRefused when there is nothing that could be a copy of somebody's data directory."""
+def _require_partitions(settings: Settings, partitions: Partitions) -> None:
+    """Raise StartRefused if there are no user partitions, because --take-over needs a copy of a data directory."""
     if all(partition.internal for partition in partitions):
         raise StartRefused(
-            f"{', '.join(map(str, settings.data_dirs))}: no partition lies there: --take-over is for a copy of a data"
-            " directory; --recover goes on from the bucket alone"
+            f"no partitions in {', '.join(map(str, settings.data_dirs))}: --take-over needs a copy of the owner's "
+            "data directory; use --recover to continue from the bucket alone"
         )
 
 
-async def _take_what_is_said(
+async def _record_bucket_state(
     registry: Registry, partitions: Partitions, local: LocalLog, link: TierLink, report: OpenReport
 ) -> None:
-    """What the bucket has said counts where partitions begin, and at the next start."""
+    """Record what the tierer found in the bucket, for starting the partitions and for the next startup."""
     await partitions.changes.settle()
-    if state.last_epoch(registry) is None:  # the registry is new: what an earlier one knew the bucket says
+    if state.last_epoch(registry) is None:  # a new registry inherits its predecessor's state from the bucket
         if report.claimed_ms is not None:
             stay_above(registry, report.claimed_ms)
         if report.claimed_ms is not None or report.claim.state is not ClaimState.HELD:
             access.owe(registry, earlier=report.claimed_ms is not None)
         await made_here(partitions, (topic.topic_id for topic in report.topics if topic.adopted is False), link)
-    if not local.unnoted:  # else the next start must be told of the newer settings again
+    if not local.unnoted:  # otherwise the next startup must read the bucket's newer settings again
         state.remember_epoch(registry, report.claim.epoch)
     if report.claim.state is ClaimState.HELD:
         state.remember_archive(registry, report.archive_id)
 
 
-def _looking(clock: Clock) -> Callable[[], str]:
-    """It goes on as long as it takes: a bucket that is silent ends it, as does a tierer that hangs."""
-    begun_ms = clock.monotonic_ms()
-    return lambda: f"looking at the bucket for {(clock.monotonic_ms() - begun_ms) // 1000} s"
+def _describe_scan(clock: Clock) -> Callable[[], str]:
+    """Always report progress. The scan is bounded by the timeouts for an unresponsive bucket or tierer."""
+    started_ms = clock.monotonic_ms()
+    return lambda: f"scanning the bucket ({(clock.monotonic_ms() - started_ms) // 1000} s)"
 
 
-def _begun(partitions: Partitions) -> str:
-    begun = sum(partition.log.leader_epoch == partitions.epoch for partition in partitions)
-    return f"partitions begun: {begun} of {len(partitions)}"
+def _describe_partition_start(partitions: Partitions) -> str:
+    started = sum(partition.log.leader_epoch == partitions.epoch for partition in partitions)
+    return f"starting partitions: {started} of {len(partitions)}"
 
 
-async def assemble_archive(opened: Opened) -> tuple[Broker, TierLink]:
-    """Show what the bucket has, and beside a Kafka broker what that has, too; begin the broker's own topics, put the
-    broker together. Nothing is claimed.
+async def assemble_archive(storage: Opened) -> tuple[Broker, TierLink]:
+    """Build the broker for archive mode or watch mode, without claiming the bucket.
 
-    Raises StartRefused, RemoteUnavailable.
+    It serves the bucket's topics and, in watch mode, Kafka's local segments. Only its internal topics are writable.
+    Raise StartRefused or RemoteUnavailable.
     """
-    settings, registry, clock, partitions = opened.settings, opened.registry, opened.clock, _loaded(opened)
-    home = opened.directories[0]
-    link = TierLink(tierer_options(settings), clock, command=WATCH_COMMAND if settings.is_watch else opened.archivist)
+    settings, registry, clock, partitions = storage.settings, storage.registry, storage.clock, _load_partitions(storage)
+    directory = storage.directories[0]
+    link = TierLink(tierer_options(settings), clock, command=WATCH_COMMAND if settings.is_watch else storage.archivist)
     if settings.is_watch:
-        await link.start(WatchSession(link, Watched(partitions, home)))
+        await link.start(WatchSession(link, Watched(partitions, directory)))
     else:
-        await link.start(ArchiveSession(link, Archived(partitions, logs_without_files(home))))
+        await link.start(ArchiveSession(link, Archived(partitions, logs_without_files(directory))))
     remote_binding.store_remote(registry, settings.remote)
     try:
         local_epoch = max((partition.log.leader_epoch for partition in partitions), default=-1)
@@ -278,7 +280,7 @@ async def assemble_archive(opened: Opened) -> tuple[Broker, TierLink]:
     except BaseException:
         await link.close()
         raise
-    return _broker(opened, partitions, link), link
+    return _build_broker(storage, partitions, link), link
 
 
 def tierer_options(settings: Settings) -> TiererOptions:
@@ -295,16 +297,16 @@ def tierer_options(settings: Settings) -> TiererOptions:
     )
 
 
-def _broker(opened: Opened, partitions: Partitions, link: TierLink | None) -> Broker:
-    settings, clock = opened.settings, opened.clock
+def _build_broker(storage: Opened, partitions: Partitions, link: TierLink | None) -> Broker:
+    settings, clock = storage.settings, storage.clock
     worker = WorkerLink(clock, command=CLEANING) if settings.cleaner.enabled else None
     return Broker(
         settings,
-        opened.registry,
+        storage.registry,
         partitions,
         link,
         clock,
-        cluster_id=opened.cluster_id,
+        cluster_id=storage.cluster_id,
         worker=worker,
         looker=WorkerLink(clock),
         files=None if link is None else KeptFiles(link),
@@ -312,7 +314,7 @@ def _broker(opened: Opened, partitions: Partitions, link: TierLink | None) -> Br
 
 
 def _topic_states(partitions: Partitions) -> list[TopicState]:
-    """Live topics, and deleted ones whose tombstone the bucket does not have yet; Kafka's own are not for it."""
+    """Return the live topics and the deleted ones whose tombstone is not in the bucket yet, except internal topics."""
     live = [topic.row for topic in partitions.topics() if not topic.internal and not topic.read_only]
     return [
         TopicState(

@@ -1,4 +1,4 @@
-"""A daemon's settings are read again while it runs: at SIGHUP, and for `tierd config reload`."""
+"""Reloads the settings of a running daemon, on SIGHUP and for `tierd config reload`."""
 
 import asyncio
 import logging
@@ -17,53 +17,56 @@ from tierd.web.control import Outcome, Progress, Request
 log = logging.getLogger(__name__)
 
 Read = Callable[[], Settings]
-"""What the command line of the daemon, and the file that it names, say now. Blocking. Raises SettingsError."""
+"""Loads the settings from the daemon's command line and configuration file. It blocks, and raises SettingsError."""
 
 
 class Reloading:
-    """Loop thread only."""
+    """Event loop thread only."""
 
     def __init__(self, broker: Broker, link: TierLink | None, read: Read) -> None:
         self._broker = broker
         self._link = link
         self._read = read
-        self._one = asyncio.Lock()
+        self._lock = asyncio.Lock()
 
     async def reload(self) -> tuple[Change, ...]:
-        """What differs from what the daemon began with or took over; all that is live counts when this returns.
+        """Apply the live settings and return all differences from the settings that were in effect.
 
-        Raises SettingsError; then all is as before.
+        Raise SettingsError if the new settings are invalid. Nothing is changed in that case.
         """
-        async with self._one:
-            now = self._broker.settings
-            found, settings = await asyncio.get_running_loop().run_in_executor(None, lambda: _look(now, self._read()))
-            if settings != now:
+        async with self._lock:
+            current = self._broker.settings
+            diff, settings = await asyncio.get_running_loop().run_in_executor(
+                None, lambda: _compare(current, self._read())
+            )
+            if settings != current:
                 self._broker.reconfigure(settings)
                 if self._link is not None:
                     await self._link.reconfigure(tierer_options(settings))
-        for one in found:
-            log.log(*((logging.INFO, "changed: %s") if one.live else (logging.WARNING, "needs a restart: %s")), one)
-        return found
+        for change in diff:
+            level, label = (logging.INFO, "changed") if change.live else (logging.WARNING, "needs a restart")
+            log.log(level, "%s: %s", label, change)
+        return diff
 
-    async def run(self, asked: asyncio.Event) -> None:
-        """Each time that it is *asked*, until it is cancelled; the log has the answers."""
+    async def run(self, requested: asyncio.Event) -> None:
+        """Reload and log the result each time *requested* is set, until cancelled."""
         while True:
-            await asked.wait()
-            asked.clear()
+            await requested.wait()
+            requested.clear()
             try:
                 if not await self.reload():
-                    log.info("the settings are what they were")
+                    log.info("no settings changed")
             except SettingsError as error:
                 log.error("%s: %s", UNCHANGED, error)
 
     async def verb(self, request: Request, progress: Progress) -> Outcome:
-        """`tierd config reload`: [{path, before, after, live}]."""
+        """Handle `tierd config reload`. The result is [{path, before, after, live}]."""
         try:
-            return Outcome([asdict(one) for one in await self.reload()])
+            return Outcome([asdict(change) for change in await self.reload()])
         except SettingsError as error:
             raise Usage(f"{UNCHANGED}:\n{error}") from error
 
 
-def _look(now: Settings, wanted: Settings) -> tuple[tuple[Change, ...], Settings]:
-    """In a thread: the rules between settings look at the disk, too."""
-    return changes(now, wanted), taken(now, wanted)
+def _compare(current: Settings, requested: Settings) -> tuple[tuple[Change, ...], Settings]:
+    """Return the differences and the settings to apply. Runs in a thread, because validation accesses the disk."""
+    return changes(current, requested), taken(current, requested)

@@ -140,7 +140,7 @@ class _Daemon:
         """Build the broker while reporting progress, because scanning a large bucket and starting its logs is slow."""
         progress = self._progress
         assembling = asyncio.ensure_future(
-            assemble(self._storage, take_over=self._take_over, recover=self._recover, going_on=progress.goes_on_with)
+            assemble(self._storage, take_over=self._take_over, recover=self._recover, begin_phase=progress.goes_on_with)
         )
         try:
             await progress.follow(assembling)

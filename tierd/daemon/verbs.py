@@ -1,8 +1,8 @@
-"""What the control socket does for `tierd status`, `copy` and `evict`; results and progress as JSON values."""
+"""Control socket handlers for `status`, `copy`, `evict` and `keys`, and the table of all handlers."""
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +18,7 @@ from tierd.remote.failures import printable
 from tierd.storage import ballast
 from tierd.tiering import messages as m
 from tierd.tiering.link import TierLink
-from tierd.tiering.verbs import Outcome, Report, VerbProgress, VerbResult, outcome_of, with_failures
+from tierd.tiering.verbs import Outcome, Report, VerbResult, outcome_of, with_failures
 from tierd.web.control import Handler, Progress, Request
 from tierd.web.control import Outcome as Answer
 
@@ -26,7 +26,7 @@ _GRACE_S = 2.0
 
 
 class Verbs:
-    """Loop thread only."""
+    """Event loop thread only."""
 
     def __init__(self, broker: Broker, link: TierLink | None, state_dir: Path) -> None:
         self._broker = broker
@@ -34,52 +34,54 @@ class Verbs:
         self._state_dir = state_dir
 
     def handlers(self) -> dict[str, Handler]:
-        own: dict[str, Handler] = {"status": self._status, "copy": self._copy, "evict": self._evict}
-        own |= {"keys": self._keys, "rotate keys": self._rotate}
+        table: dict[str, Handler] = {"status": self._status, "copy": self._copy, "evict": self._evict}
+        table |= {"keys": self._keys, "rotate keys": self._rotate}
         users = UserVerbs(self._broker.parts.users, self._broker.parts.audit)
-        asking = AskingVerbs(self._broker, self._link, self._tiered)
-        return {**own, **asking.handlers(), **users.handlers(), **BucketVerbs(self._tiered).handlers()}
+        queries = AskingVerbs(self._broker, self._link, self._require_tierer)
+        return {**table, **queries.handlers(), **users.handlers(), **BucketVerbs(self._require_tierer).handlers()}
 
     async def _status(self, request: Request, progress: Progress) -> Answer:
-        document, (failures, added) = await asyncio.gather(
+        document, (failures, failure_problems) = await asyncio.gather(
             status(self._broker.partitions, self._link), all_failures(self._broker, self._link)
         )
         assert isinstance(document["problems"], list)
-        document["problems"] += [problem.row() for problem in added]
+        document["problems"] += [problem.row() for problem in failure_problems]
         document["failures"] = [failure.row() for failure in failures]
         bucket = await conditions(self._link, archive=self._broker.settings.is_archive)
         slowed = self._broker.parts.slow_disks.slowed()
-        said = [f"{home.path} has little room: producers are slowed (tierd.disk.slow.bytes)" for home in slowed]
+        warnings = [
+            f"{directory.path} is low on space: producers are throttled (tierd.disk.slow.bytes)" for directory in slowed
+        ]
         if self._link is not None and self._link.trouble is not None:
-            said.insert(0, self._link.trouble)
+            warnings.insert(0, self._link.trouble)
         return Answer(
-            {**document, "trouble": "; ".join(said) or None, "bucket": bucket, "fleet": await fleet(self._link)}
+            {**document, "trouble": "; ".join(warnings) or None, "bucket": bucket, "fleet": await fleet(self._link)}
         )
 
     async def _copy(self, request: Request, progress: Progress) -> Answer:
-        link = self._tiered()
+        link = self._require_tierer()
         if request.get("roll") and self._broker.settings.is_watch:
-            raise Usage("Kafka closes its segments itself: segment.ms and segment.bytes of a topic say when")
+            raise Usage("--roll does not apply to watch mode: Kafka rolls segments by segment.ms and segment.bytes")
         if request.get("dry_run"):
             roll = bool(request.get("roll"))
             await self._broker.housekeeping.catch_up()
             if roll:
                 self._broker.housekeeping.tell_active()
-            return _answer(await _unless(link.call(m.PlanCopy(roll)), lambda: link.heart.silence))
+            return _to_response(await _result_or_unavailable(link.call(m.PlanCopy(roll)), lambda: link.heart.silence))
         if request.get("roll"):
             await self._broker.housekeeping.roll()
-        await self._broker.housekeeping.catch_up()  # "all" includes what was closed a moment ago
+        await self._broker.housekeeping.catch_up()  # include segments that were closed a moment ago
         timeout_ms = request.get("timeout_ms")
         wait = bool(request.get("wait"))
         work = link.run_command(m.Copy(wait, timeout_ms), _reporter(progress))
         if wait:
             work = self._complete_copy(work)
         try:
-            # The tierer keeps the time itself; one that hangs must not keep the verb.
+            # The tierer enforces the timeout. This one ends the command if the tierer hangs.
             async with asyncio.timeout(None if timeout_ms is None else timeout_ms / 1000 + _GRACE_S):
-                return _answer(await _unless(work, lambda: link.heart.silence))
+                return _to_response(await _result_or_unavailable(work, lambda: link.heart.silence))
         except TimeoutError:
-            return _answer(VerbResult(outcome=Outcome.TIMEOUT, detail="the tierer does not answer"))
+            return _to_response(VerbResult(outcome=Outcome.TIMEOUT, detail="the tierer is not responding"))
 
     async def _complete_copy(self, copying: Coroutine[Any, Any, VerbResult]) -> VerbResult:
         """Add what the broker is responsible for: group and access files, and partitions hidden from the tierer."""
@@ -96,61 +98,57 @@ class Verbs:
         return with_failures(result, list(unarchived_partitions(self._broker.partitions)))
 
     async def _evict(self, request: Request, progress: Progress) -> Answer:
-        link = self._tiered()
+        link = self._require_tierer()
         if self._broker.settings.is_watch:
-            raise Usage("what lies on this disk is Kafka's: its retention.ms and retention.bytes say when it goes")
+            raise Usage(
+                "evict does not apply to watch mode: Kafka deletes its segments by retention.ms and retention.bytes"
+            )
         if not request.get("dry_run"):
-            await asyncio.get_running_loop().run_in_executor(None, ballast.keep, self._state_dir)  # room to note it
+            # Free the ballast if the disk is full, so that the eviction can be recorded.
+            await asyncio.get_running_loop().run_in_executor(None, ballast.keep, self._state_dir)
         work = link.run_command(m.Evict(dry=bool(request.get("dry_run"))), _reporter(progress))
-        return _answer(await _unless(work, lambda: link.trouble))
+        return _to_response(await _result_or_unavailable(work, lambda: link.trouble))
 
     async def _keys(self, request: Request, progress: Progress) -> Answer:
         rows = [
-            {"id": one.key_id, "active": one.active, "file": one.file, "segments": one.segments, "bytes": one.bytes}
-            | {"complete": one.complete}
-            for one in await self._tiered().call(m.ListKeys())
+            {"id": key.key_id, "active": key.active, "file": key.file, "segments": key.segments, "bytes": key.bytes}
+            | {"complete": key.complete}
+            for key in await self._require_tierer().call(m.ListKeys())
         ]
         return Answer(rows)
 
     async def _rotate(self, request: Request, progress: Progress) -> Answer:
-        link = self._tiered()
+        link = self._require_tierer()
         work = link.run_command(m.RotateKeys(dry=bool(request.get("dry_run"))), _reporter(progress))
-        return _answer(await _unless(work, lambda: link.heart.silence))
+        return _to_response(await _result_or_unavailable(work, lambda: link.heart.silence))
 
-    def _tiered(self) -> TierLink:
+    def _require_tierer(self) -> TierLink:
         if self._link is None:
-            raise Usage("this tierd runs without a bucket; start it with --remote URL")
+            raise Usage("tierd runs without a bucket; start it with --remote URL")
         if self._broker.settings.is_archive:
-            raise Usage("this is an archive: its bucket is only read, and nothing of it is on this disk")
+            raise Usage(
+                "this command does not apply to archive mode, which only reads the bucket and has no local segments"
+            )
         if not self._link.ready:
-            raise RemoteUnavailable("the tierer is being started again; try again")
+            raise RemoteUnavailable("the tierer is restarting; try again")
         return self._link
 
 
-async def _unless(work: Coroutine[Any, Any, VerbResult], trouble: Callable[[], str | None]) -> VerbResult:
-    """What *work* gives; it is given up when *trouble* has something to say: a verb never waits for who is silent."""
+async def _result_or_unavailable(
+    work: Coroutine[Any, Any, VerbResult], get_error: Callable[[], str | None]
+) -> VerbResult:
+    """Return the result of *work*, or an UNAVAILABLE result as soon as *get_error* returns a message."""
     try:
-        return await unless(work, trouble)
-    except Silent as silent:
-        return VerbResult(outcome=Outcome.UNAVAILABLE, detail=str(silent))
+        return await unless(work, get_error)
+    except Silent as error:
+        return VerbResult(outcome=Outcome.UNAVAILABLE, detail=str(error))
 
 
 def _reporter(progress: Progress) -> Report:
-    def report(now: VerbProgress) -> None:
-        progress(
-            {
-                "segments_done": now.segments_done,
-                "segments": now.segments,
-                "bytes_done": now.bytes_done,
-                "bytes": now.bytes,
-                "detail": "",
-            }
-        )
-
-    return report
+    return lambda update: progress(asdict(update) | {"detail": ""})
 
 
-def _answer(result: VerbResult) -> Answer:
+def _to_response(result: VerbResult) -> Answer:
     left = [
         {
             "topic": row.topic,
@@ -172,11 +170,11 @@ def _answer(result: VerbResult) -> Answer:
         }
         for row in result.planned
     ]
-    facts = {
+    totals = {
         "outcome": str(result.outcome),
         "detail": result.detail,
         "segments": result.segments,
         "bytes": result.bytes,
     }
     failures = [failure.row() for failure in result.failures]
-    return Answer({**facts, "left": left, "planned": planned, "failures": failures}, EXITS[result.outcome])
+    return Answer({**totals, "left": left, "planned": planned, "failures": failures}, EXITS[result.outcome])

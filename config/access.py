@@ -42,15 +42,10 @@ class Access(Section):
     ] = ()
     allow_without_acl: Annotated[
         bool,
-        Setting(
-            "allow.everyone.if.no.acl.found",
-            Switch(),
-            "Allow all clients to access a resource that has no ACLs.",
-        ),
+        Setting("allow.everyone.if.no.acl.found", Switch(), "Allow all clients to access a resource that has no ACLs."),
     ] = False
     quota_windows: Annotated[
-        int,
-        Setting("quota.window.num", Number(1, 1000), "Number of windows over which client quotas are measured."),
+        int, Setting("quota.window.num", Number(1, 1000), "Number of windows over which client quotas are measured.")
     ] = 11
     quota_window_s: Annotated[
         int, Setting("quota.window.size.seconds", Number(1, 3600), "Length of each quota window.")

@@ -83,8 +83,7 @@ class Checking(Section):
         ),
     ] = 100
     requests: Annotated[
-        int | None,
-        Setting("remote.verify.budget.requests", Number(1, none=-1), "Maximum requests per window."),
+        int | None, Setting("remote.verify.budget.requests", Number(1, none=-1), "Maximum requests per window.")
     ] = None
     bytes: Annotated[
         int | None,

@@ -34,8 +34,7 @@ def contradictions(settings: Settings) -> Iterator[Problem]:
     yield from _check_bucket_directory(settings)
     if settings.is_watch:
         yield from _check_watch_directories(settings)
-    yield from _check_key_ids(settings.remote.encryption)
-    yield from _check_active_key(settings.remote.encryption)
+    yield from _check_keys(settings.remote.encryption)
     yield from s3_contradictions(settings.remote.s3)
     defaults = settings.topic_defaults
     for topic in ("", *settings.topics):
@@ -95,17 +94,14 @@ def _check_sasl(listener: Endpoint, table: str) -> Iterator[Problem]:
         yield Problem(f"{table}.sasl.oauthbearer.jwks.location", None, why)
 
 
-def _check_key_ids(encryption: Encryption) -> Iterator[Problem]:
+def _check_keys(encryption: Encryption) -> Iterator[Problem]:
     ids = [path.stem for path in encryption.key_files]
     for key_id in sorted(set(ids)):
         if ids.count(key_id) > 1 or ":" in key_id:
             why = "a key id must not contain a colon" if ":" in key_id else "two files have this key id"
             yield Problem("remote.encryption.key.files", quoted(key_id), why)
-
-
-def _check_active_key(encryption: Encryption) -> Iterator[Problem]:
     active = encryption.active
-    if active is not None and active not in {path.stem for path in encryption.key_files}:
+    if active is not None and active not in ids:
         why = "no file in remote.encryption.key.files has this key id"
         yield Problem("remote.encryption.key.active", quoted(active), why)
 

@@ -19,8 +19,7 @@ class Groups(Section):
     ] = 0
     max_size: Annotated[int, Setting("group.max.size", Number(1, 2**31 - 1), "Maximum members per group.")] = 2**31 - 1
     offset_metadata: Annotated[
-        int,
-        Setting("offset.metadata.max.bytes", Number(0, 32_767), "Maximum size of a committed offset's metadata."),
+        int, Setting("offset.metadata.max.bytes", Number(0, 32_767), "Maximum size of a committed offset's metadata.")
     ] = 4096
     consumer_session_ms: Annotated[
         int,
@@ -39,8 +38,7 @@ class Groups(Section):
         ),
     ] = 5_000
     consumer_max_size: Annotated[
-        int,
-        Setting("group.consumer.max.size", Number(1, 2**31 - 1), "Consumer protocol: maximum members per group."),
+        int, Setting("group.consumer.max.size", Number(1, 2**31 - 1), "Consumer protocol: maximum members per group.")
     ] = 2**31 - 1
     retention_minutes: Annotated[
         int,

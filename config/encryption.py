@@ -9,8 +9,6 @@ from tierd.config.section import Section, Setting
 
 
 class Encryption(Section):
-    """The key ring."""
-
     key_files: Annotated[
         tuple[Path, ...],
         Setting(

@@ -239,8 +239,6 @@ class Words:
 
 @dataclass(frozen=True, slots=True)
 class Text:
-    """Any string."""
-
     @property
     def allowed(self) -> str:
         return "text"

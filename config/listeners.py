@@ -32,8 +32,7 @@ class Tls(Section):
         Setting("listener.ssl.key.location", Place(), "PEM file with the private key. Not set: the certificate file."),
     ] = None
     key_password: Annotated[
-        SecretStr | None,
-        Setting("listener.ssl.key.password", Secret(), "Password of the private key."),
+        SecretStr | None, Setting("listener.ssl.key.password", Secret(), "Password of the private key.")
     ] = None
     ca: Annotated[
         Path | None,
@@ -143,8 +142,7 @@ class Endpoint(Section):
         ),
     ] = None
     security_protocol: Annotated[
-        str,
-        Setting("listener.security.protocol", Choice(PROTOCOLS), "Whether the listener uses TLS and SASL."),
+        str, Setting("listener.security.protocol", Choice(PROTOCOLS), "Whether the listener uses TLS and SASL.")
     ] = "PLAINTEXT"
     allow_anonymous: Annotated[
         bool,
@@ -188,16 +186,10 @@ class Listener(Endpoint):
     """The default listener, and the limits shared by all listeners. Additional ones are in `[listeners.NAME]`."""
 
     name: Annotated[
-        str | None,
-        Setting("listener.name", Text(), "Name of the listener. Not set: its security protocol."),
+        str | None, Setting("listener.name", Text(), "Name of the listener. Not set: its security protocol.")
     ] = None
     max_connections: Annotated[
-        int,
-        Setting(
-            "listener.max.connections",
-            Number(1, 1_000_000),
-            "Maximum connections across all listeners.",
-        ),
+        int, Setting("listener.max.connections", Number(1, 1_000_000), "Maximum connections across all listeners.")
     ] = 10_000
     max_connections_per_ip: Annotated[
         int,

@@ -178,21 +178,14 @@ def _read_topic_table(draft: Draft, table_path: str, table: object, into: dict[s
 def _set_topic_value(draft: Draft, path: str, name: str, value: object, into: dict[str, str]) -> None:
     rule = BY_NAME.get(name)
     if rule is None:
-        quote = (
-            "; a topic name with dots needs quotes"
-            if path.startswith("topics.") and _ends_with_setting_name(name)
-            else ""
-        )
+        has_dotted_topic = path.startswith("topics.") and any(name.endswith(f".{known}") for known in BY_NAME)
+        quote = "; a topic name with dots needs quotes" if has_dotted_topic else ""
         draft.wrong(path, None, _describe_unknown(name, BY_NAME) + quote)
         return
     try:
         into[name] = rule.kind.text(rule.kind.read(value))
     except ValueError as error:
         draft.wrong(path, value, f"{error} ({rule.kind.allowed})")
-
-
-def _ends_with_setting_name(name: str) -> bool:
-    return any(name.endswith(f".{known}") for known in BY_NAME)
 
 
 def _read_set(draft: Draft, text: str, base: Path) -> None:
@@ -209,9 +202,7 @@ def _read_set(draft: Draft, text: str, base: Path) -> None:
         _set_topic(draft, path, value)
     elif (field := _find_field(path)) is not None and _is_secret(field, path):
         draft.wrong(
-            path,
-            None,
-            "other users can see secrets on a command line: put it in tierd.toml or the environment",
+            path, None, "other users can see secrets on a command line: put it in tierd.toml or the environment"
         )
     elif field is not None:
         _set_daemon_value(draft, path, value, base)

@@ -31,8 +31,7 @@ OWN, ARCHIVE, WATCH = "own", "archive", "watch"
 
 class Http(Section):
     address: Annotated[
-        HostPort | None,
-        Setting("http.address", Address(), "Address for /health and /metrics. Not set: disabled."),
+        HostPort | None, Setting("http.address", Address(), "Address for /health and /metrics. Not set: disabled.")
     ] = None
 
 
@@ -89,15 +88,10 @@ class Remote(Section):
     ] = 8
     cache_bytes: Annotated[
         int,
-        Setting(
-            "remote.cache.bytes",
-            Number(64 * MIB, unit=BYTES),
-            "Size of the read cache in the state directory.",
-        ),
+        Setting("remote.cache.bytes", Number(64 * MIB, unit=BYTES), "Size of the read cache in the state directory."),
     ] = 4 * GIB
     memory_bytes: Annotated[
-        int,
-        Setting("remote.memory.bytes", Number(16 * MIB, unit=BYTES), "Memory for all reads from the bucket."),
+        int, Setting("remote.memory.bytes", Number(16 * MIB, unit=BYTES), "Memory for all reads from the bucket.")
     ] = 128 * MIB
     upload_per_second: Annotated[
         int | None,
@@ -109,11 +103,7 @@ class Remote(Section):
     ] = None
     download_per_second: Annotated[
         int | None,
-        Setting(
-            "remote.download.bytes.per.second",
-            Number(0, unit=BYTES, none=0),
-            "Download rate limit per process.",
-        ),
+        Setting("remote.download.bytes.per.second", Number(0, unit=BYTES, none=0), "Download rate limit per process."),
     ] = None
     requests_per_second: Annotated[
         int | None,
@@ -124,8 +114,7 @@ class Remote(Section):
         ),
     ] = None
     request_timeout_ms: Annotated[
-        int,
-        Setting("remote.request.timeout.ms", Number(100, HOUR_MS, MILLIS), "Timeout of requests to the bucket."),
+        int, Setting("remote.request.timeout.ms", Number(100, HOUR_MS, MILLIS), "Timeout of requests to the bucket.")
     ] = 30_000
     retry_max_ms: Annotated[
         int,
@@ -207,8 +196,7 @@ class Settings(Section):
     """All settings of a daemon. Paths and `file:` URLs are absolute. A limit of None means unlimited."""
 
     data_dirs: Annotated[
-        tuple[Path, ...],
-        Setting("data", Places(), "Data directories (--data). They contain only Kafka-format logs."),
+        tuple[Path, ...], Setting("data", Places(), "Data directories (--data). They contain only Kafka-format logs.")
     ]
     state_dir: Annotated[
         Path,
@@ -230,25 +218,18 @@ class Settings(Section):
     ] = OWN
     node_id: Annotated[
         int,
-        Setting(
-            "node.id",
-            Number(0, 2**31 - 1),
-            "Node id reported to clients. In watch mode, the Kafka broker's id.",
-        ),
+        Setting("node.id", Number(0, 2**31 - 1), "Node id reported to clients. In watch mode, the Kafka broker's id."),
     ] = 1
     auto_create_topics: Annotated[
         bool, Setting("auto.create.topics.enable", Switch(), "Create a topic when a client first requests it.")
     ] = True
     num_partitions: Annotated[
-        int,
-        Setting("num.partitions", Number(1, MAX_PARTITIONS), "Default partition count of new topics."),
+        int, Setting("num.partitions", Number(1, MAX_PARTITIONS), "Default partition count of new topics.")
     ] = 1
     offsets_topic_partitions: Annotated[
         int,
         Setting(
-            "offsets.topic.num.partitions",
-            Number(1, MAX_PARTITIONS),
-            "Partitions of __consumer_offsets at creation.",
+            "offsets.topic.num.partitions", Number(1, MAX_PARTITIONS), "Partitions of __consumer_offsets at creation."
         ),
     ] = 50
     disk_reserve_bytes: Annotated[
@@ -289,11 +270,7 @@ class Settings(Section):
     ] = None
     retention_check_ms: Annotated[
         int,
-        Setting(
-            "log.retention.check.interval.ms",
-            Number(100, DAY_MS, MILLIS),
-            "Interval between retention checks.",
-        ),
+        Setting("log.retention.check.interval.ms", Number(100, DAY_MS, MILLIS), "Interval between retention checks."),
     ] = 30_000
     fetch_session_slots: Annotated[
         int,

@@ -106,8 +106,6 @@ class Place:
 
 @dataclass(frozen=True, slots=True)
 class Places:
-    """One path or a list of them."""
-
     none: bool = False
     """Whether the list may be empty."""
 

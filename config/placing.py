@@ -121,7 +121,11 @@ def _take_kafka_config(draft: Draft, path: Path, broker: KafkaConfig) -> None:
     """Use the values from the broker's configuration for the settings that were not given."""
     values = draft.daemon
     if not values.get("watch.log.dirs"):
-        _take_log_dirs(draft, path, broker)
+        values["watch.log.dirs"] = list(broker.log_dirs)
+        for log_dir in broker.log_dirs:
+            if not log_dir.is_absolute():
+                why = f"{path} has a relative log directory: pass --data DIR for each log directory"
+                draft.wrong("watch.log.dirs", log_dir, why)
     if broker.node_id is not None and str(values.setdefault("node.id", broker.node_id)) != str(broker.node_id):
         draft.wrong("node.id", values["node.id"], f"differs from node id {broker.node_id} in {path}")
     if "watch.bootstrap" not in values and broker.bootstrap is not None:
@@ -129,11 +133,3 @@ def _take_kafka_config(draft: Draft, path: Path, broker: KafkaConfig) -> None:
         client = values.setdefault("watch.client", {})
         if isinstance(client, dict) and broker.security_protocol != "PLAINTEXT":
             client.setdefault("security.protocol", broker.security_protocol.lower())
-
-
-def _take_log_dirs(draft: Draft, path: Path, broker: KafkaConfig) -> None:
-    draft.daemon["watch.log.dirs"] = list(broker.log_dirs)
-    for log_dir in broker.log_dirs:
-        if not log_dir.is_absolute():
-            why = f"{path} has a relative log directory: pass --data DIR for each log directory"
-            draft.wrong("watch.log.dirs", log_dir, why)

@@ -43,10 +43,6 @@ class Prices(Section):
     delete_requests: Annotated[float, Setting("prices.delete.requests", Price(), "Price per 1,000 deletes.")] = 0.0
     egress: Annotated[
         float,
-        Setting(
-            "prices.egress",
-            Price(),
-            "Price per GiB downloaded. Use 0 if tierd runs in the bucket's region.",
-        ),
+        Setting("prices.egress", Price(), "Price per GiB downloaded. Use 0 if tierd runs in the bucket's region."),
     ] = 0.09
     storage: Storage = Storage()

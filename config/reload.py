@@ -37,8 +37,6 @@ def is_live(path: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """A setting whose value has changed."""
-
     path: str
     before: str
     """Formatted for display, like `after`."""

@@ -111,7 +111,7 @@ class TopicDefaults:
         self, topic: str, created_overrides: Mapping[str, str] = _NO_OVERRIDES, *, adopted: bool = False
     ) -> Iterator[str]:
         """Yield a message for each conflict. A local limit of lower precedence than the total limit is no conflict."""
-        wanted = {**self._file_overrides(topic), **created_overrides}.get("remote.storage.enable") == "true"
+        wanted = {**self.topics.get(topic, _NO_OVERRIDES), **created_overrides}.get("remote.storage.enable") == "true"
         if wanted and topic in LOCAL_ONLY_TOPICS:
             yield f"Invalid value true for configuration remote.storage.enable: {topic} is never tiered"
         elif created_overrides.get("remote.storage.enable") == "true" and not self.tiering:
@@ -136,9 +136,6 @@ class TopicDefaults:
             for name, text in texts.items()
         ]
 
-    def _file_overrides(self, topic: str) -> Mapping[str, str]:
-        return self.topics.get(topic, _NO_OVERRIDES)
-
     def _merge_layers(
         self, topic: str, created_overrides: Mapping[str, str], adopted: bool
     ) -> dict[str, tuple[str, Source]]:
@@ -148,7 +145,7 @@ class TopicDefaults:
             (Source.FILE_DEFAULT, _NO_OVERRIDES if is_internal(topic) else self.defaults),
             (Source.SET, _NO_OVERRIDES if is_internal(topic) else self.set_overrides),
             (Source.ADOPTED, ADOPTED if adopted and not is_internal(topic) else _NO_OVERRIDES),
-            (Source.FILE_TOPIC, self._file_overrides(topic)),
+            (Source.FILE_TOPIC, self.topics.get(topic, _NO_OVERRIDES)),
             (Source.TOPIC, created_overrides),
             (Source.FORCED, self._forced_values(topic)),
         ]

@@ -33,11 +33,7 @@ class Sse(Section):
     ] = None
     bucket_key: Annotated[
         bool,
-        Setting(
-            "remote.s3.sse.kms.bucket.key",
-            Switch(),
-            "With SSE-KMS, use an S3 Bucket Key to reduce KMS requests.",
-        ),
+        Setting("remote.s3.sse.kms.bucket.key", Switch(), "With SSE-KMS, use an S3 Bucket Key to reduce KMS requests."),
     ] = True
     customer_key_file: Annotated[
         Path | None,
@@ -56,8 +52,6 @@ def _class(kind: str, what: str) -> Setting:
 
 
 class StorageClass(Section):
-    """The storage class for each kind of object."""
-
     log: Annotated[str | None, _class("log", "segment data (`.log`)")] = None
     indexes: Annotated[str | None, _class("indexes", "`.indexes` objects")] = None
     manifest: Annotated[str | None, _class("manifest", "manifests")] = None
@@ -73,39 +67,20 @@ class S3(Section):
     region: Annotated[str | None, Setting("remote.s3.region", Text(), "Region of the bucket.")] = None
     path_style: Annotated[
         bool | None,
-        Setting(
-            "remote.s3.path.style",
-            Switch(),
-            "Use path-style URLs. Not set: true if an endpoint is set.",
-        ),
+        Setting("remote.s3.path.style", Switch(), "Use path-style URLs. Not set: true if an endpoint is set."),
     ] = None
     profile: Annotated[str | None, Setting("remote.s3.profile", Text(), "AWS profile name.")] = None
     access_key_id: Annotated[str | None, Setting("remote.s3.access.key.id", Text(), "Access key id.")] = None
     secret_access_key: Annotated[
-        SecretStr | None,
-        Setting(
-            "remote.s3.secret.access.key",
-            Secret(),
-            "Secret access key.",
-        ),
+        SecretStr | None, Setting("remote.s3.secret.access.key", Secret(), "Secret access key.")
     ] = None
     session_token: Annotated[
-        SecretStr | None,
-        Setting(
-            "remote.s3.session.token",
-            Secret(),
-            "Session token of temporary credentials.",
-        ),
+        SecretStr | None, Setting("remote.s3.session.token", Secret(), "Session token of temporary credentials.")
     ] = None
     ca_bundle: Annotated[Path | None, Setting("remote.s3.ca.bundle", Place(), "PEM file of trusted CAs.")] = None
 
     requester_pays: Annotated[
-        bool,
-        Setting(
-            "remote.s3.requester.pays",
-            Switch(),
-            "Accept the charges of a Requester Pays bucket.",
-        ),
+        bool, Setting("remote.s3.requester.pays", Switch(), "Accept the charges of a Requester Pays bucket.")
     ] = False
     proxy: Annotated[
         str | None,

@@ -8,20 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from tierd.base.errors import Usage
-from tierd.config.kinds import (
-    BYTES,
-    INT_MAX,
-    LONG_MAX,
-    MILLIS,
-    Choice,
-    Kind,
-    Number,
-    Ratio,
-    Switch,
-    Text,
-    Value,
-    Words,
-)
+from tierd.config.kinds import BYTES, INT_MAX, LONG_MAX, MILLIS, Choice, Kind, Number, Ratio, Switch, Text, Value, Words
 from tierd.config.topic import MIB, TopicSettings
 
 SAME_AS_TOTAL = -2
@@ -93,37 +80,17 @@ RULES: tuple[TopicRule, ...] = (
         Number(0, unit=MILLIS),
         "How long tombstones and obsolete transaction markers are kept after compaction.",
     ),
-    _rule(
-        "file.delete.delay.ms",
-        Number(0, unit=MILLIS),
-        "Delay between renaming a file to .deleted and removing it.",
-    ),
-    _rule(
-        "flush.messages",
-        Number(1, none=LONG_MAX),
-        "Number of records after which the log is flushed to disk.",
-    ),
-    _rule(
-        "flush.ms",
-        Number(0, unit=MILLIS, none=LONG_MAX),
-        "Time after which the log is flushed to disk.",
-    ),
+    _rule("file.delete.delay.ms", Number(0, unit=MILLIS), "Delay between renaming a file to .deleted and removing it."),
+    _rule("flush.messages", Number(1, none=LONG_MAX), "Number of records after which the log is flushed to disk."),
+    _rule("flush.ms", Number(0, unit=MILLIS, none=LONG_MAX), "Time after which the log is flushed to disk."),
     _rule("index.interval.bytes", Number(0, INT_MAX, BYTES), "Log bytes between offset index entries."),
-    _rule(
-        "internal.segment.bytes",
-        Number(1, INT_MAX, BYTES),
-        "segment.bytes without its minimum, for tests.",
-    ),
+    _rule("internal.segment.bytes", Number(1, INT_MAX, BYTES), "segment.bytes without its minimum, for tests."),
     _rule(
         "local.retention.bytes",
         _LOCAL_BYTES,
         "Bytes of uploaded data kept locally per partition. -2: same as retention.bytes.",
     ),
-    _rule(
-        "local.retention.ms",
-        _LOCAL_MS,
-        "How long uploaded data is kept locally. -2: same as retention.ms.",
-    ),
+    _rule("local.retention.ms", _LOCAL_MS, "How long uploaded data is kept locally. -2: same as retention.ms."),
     _rule(
         "max.compaction.lag.ms",
         _FOREVER_MS,
@@ -131,9 +98,7 @@ RULES: tuple[TopicRule, ...] = (
     ),
     _rule("max.message.bytes", Number(0, INT_MAX, BYTES), "Maximum batch size, as sent by the producer."),
     _rule(
-        "message.timestamp.after.max.ms",
-        Number(0, unit=MILLIS),
-        "How far a record's timestamp may be in the future.",
+        "message.timestamp.after.max.ms", Number(0, unit=MILLIS), "How far a record's timestamp may be in the future."
     ),
     _rule(
         "message.timestamp.before.max.ms",
@@ -150,16 +115,8 @@ RULES: tuple[TopicRule, ...] = (
         Ratio(),
         "Fraction of uncompacted bytes in closed segments that triggers compaction.",
     ),
-    _rule(
-        "min.compaction.lag.ms",
-        Number(0, unit=MILLIS),
-        "Minimum time that a record stays uncompacted.",
-    ),
-    _rule(
-        "min.insync.replicas",
-        Number(1, INT_MAX),
-        "Replicas required for acks=all. tierd has one.",
-    ),
+    _rule("min.compaction.lag.ms", Number(0, unit=MILLIS), "Minimum time that a record stays uncompacted."),
+    _rule("min.insync.replicas", Number(1, INT_MAX), "Replicas required for acks=all. tierd has one."),
     _rule("preallocate", Switch(), "Preallocate new segment files."),
     _rule("remote.log.copy.disable", Switch(), "Stop uploading. Uploaded data stays readable."),
     _rule(

@@ -83,11 +83,7 @@ class Watch(Section):
     ] = ()
     bootstrap: Annotated[
         tuple[HostPort, ...],
-        Setting(
-            "watch.bootstrap",
-            Addresses(),
-            "Bootstrap servers: the local broker, and others for when it is down.",
-        ),
+        Setting("watch.bootstrap", Addresses(), "Bootstrap servers: the local broker, and others for when it is down."),
     ] = ()
     client: Annotated[
         ClientProperties,

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 import zstandard
 
 from tierd.base.errors import CorruptFile
-from tierd.remote.documents import VERSION, NewerFormat
+from tierd.remote.documents import VERSION, check_version
 from tierd.remote.lines import A_LINE, read_lines, write_lines
 
 AclRow = tuple[int, int, str, str, str, int, int]
@@ -57,8 +57,7 @@ def parse_access(raw: bytes, where: str) -> AccessFile:
     try:
         lines = read_lines(raw, where)
         head = next(lines)
-        if head["version"] > VERSION:
-            raise NewerFormat(where, 0, f"format version {head['version']} is newer than {VERSION}; upgrade tierd")
+        check_version(head["version"], where)
         for line in lines:
             if "rows" in line:
                 if line["rows"] != len(acls) + len(quotas) or next(lines, None) is not None:

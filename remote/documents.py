@@ -27,6 +27,11 @@ class NewerFormat(CorruptFile):
     """The object was written by a newer tierd. Upgrade, or use another prefix."""
 
 
+def check_version(version: int, where: str) -> None:
+    if version > VERSION:
+        raise NewerFormat(where, 0, f"format version {version} is newer than {VERSION}; upgrade tierd")
+
+
 def _read_id(raw: object) -> Uuid:
     if isinstance(raw, Uuid):
         return raw
@@ -54,9 +59,7 @@ class Document(Generic[T]):
 
     def parse(self, raw: bytes, where: str) -> T:
         """Raise NewerFormat, or CorruptFile with the name of the invalid field."""
-        version = _parse_version(raw, where)
-        if version > VERSION:
-            raise NewerFormat(where, 0, f"format version {version} is newer than {VERSION}; upgrade tierd")
+        check_version(_parse_version(raw, where), where)
         try:
             return self._adapter.validate_json(raw)
         except ValidationError as error:

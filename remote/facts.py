@@ -3,16 +3,14 @@
 tierd never changes this configuration. It reports the warnings at startup and in `tierd status`.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Protocol, runtime_checkable
 
+from tierd.config.s3 import FROZEN
 from tierd.remote.readonly import ReadOnlyStore
 from tierd.remote.store import ObjectStore
 from tierd.remote.watched import WatchedStore
-
-_GLACIER_CLASSES = frozenset({"GLACIER", "DEEP_ARCHIVE"})
-"""Storage classes whose objects must be restored before they can be read."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -63,12 +61,10 @@ def facts_of(store: ObjectStore) -> BucketFacts | None:
 
 def warnings(facts: BucketFacts, prefix: str) -> list[str]:
     """Return all warnings for the archive under the key prefix *prefix*."""
-    return [
-        *traps(facts, prefix),
-        *_upload_warnings(facts, prefix),
-        *_versioning_warnings(facts, prefix),
-        *_permission_warnings(facts.unread),
-    ]
+    lines = [*traps(facts, prefix), *_upload_warnings(facts, prefix), *_versioning_warnings(facts, prefix)]
+    if facts.unread:
+        lines.append(f"cannot check the bucket configuration without these permissions: {', '.join(facts.unread)}")
+    return lines
 
 
 def traps(facts: BucketFacts, prefix: str) -> Iterator[str]:
@@ -79,7 +75,7 @@ def traps(facts: BucketFacts, prefix: str) -> Iterator[str]:
         name = f"lifecycle rule {rule.name!r} (prefix {rule.prefix!r})"
         if rule.expires:
             yield (f"{name} expires objects of this archive, so offsets will be lost; exclude {prefix!r} from the rule")
-        frozen = [storage_class for storage_class in rule.moves_to if storage_class in _GLACIER_CLASSES]
+        frozen = [storage_class for storage_class in rule.moves_to if storage_class in FROZEN]
         if frozen:
             yield (
                 f"{name} moves objects of this archive to {', '.join(frozen)}: they must be restored before they "
@@ -113,8 +109,3 @@ def _versioning_warnings(facts: BucketFacts, prefix: str) -> Iterator[str]:
         )
     if facts.lock:
         yield f"Object Lock: {facts.lock}; old versions cannot be purged before that"
-
-
-def _permission_warnings(permissions: Sequence[str]) -> Iterator[str]:
-    if permissions:
-        yield f"cannot check the bucket configuration without these permissions: {', '.join(permissions)}"

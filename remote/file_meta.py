@@ -19,8 +19,6 @@ _READ_BYTES = 1024 * 1024
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Meta:
-    """The content of one meta file."""
-
     crc32c: int
     size: int
     mtime_ns: int

@@ -28,8 +28,6 @@ class Cold:
 
 @dataclass(frozen=True, slots=True)
 class Thawing:
-    """The restore status of one object."""
-
     state: Thaw
     storage_class: str
     deep_tier: bool = False

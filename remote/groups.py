@@ -12,7 +12,7 @@ import zstandard
 
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
-from tierd.remote.documents import VERSION, NewerFormat
+from tierd.remote.documents import VERSION, check_version
 from tierd.remote.lines import A_LINE, read_lines, write_lines
 
 
@@ -76,8 +76,7 @@ def parse_groups(raw: bytes, where: str) -> GroupFile:
     try:
         lines = read_lines(raw, where)
         head = next(lines)
-        if head["version"] > VERSION:
-            raise NewerFormat(where, 0, f"format version {head['version']} is newer than {VERSION}; upgrade tierd")
+        check_version(head["version"], where)
         taken_ms, groups, count = int(head["taken_ms"]), list[GroupOffsets](), 0
         for line in lines:
             if "group" not in line:

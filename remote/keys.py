@@ -43,8 +43,6 @@ class SegmentName:
 
 @dataclass(frozen=True, slots=True)
 class SegmentObject:
-    """One of a segment's objects."""
-
     name: SegmentName
     kind: ObjectKind
 

@@ -161,8 +161,6 @@ class RequestLimit:
 
 
 class Limits:
-    """The rate limits of one store."""
-
     def __init__(
         self,
         clock: Clock,

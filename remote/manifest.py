@@ -24,8 +24,6 @@ VERSION = "1"
 
 @dataclass(frozen=True, slots=True)
 class EpochStart:
-    """A leader epoch and its first offset."""
-
     epoch: int
     start: int
 

@@ -19,10 +19,6 @@ Hook = Callable[[str, str], None]
 """Called with the operation (the name of the store or upload method) and the key. It may raise."""
 
 
-def _no_op(operation: str, key: str) -> None:
-    """The default hook, which does nothing."""
-
-
 @dataclass(slots=True)
 class _Object:
     data: bytes
@@ -68,8 +64,8 @@ class MemoryStore:
     """Set `before` to count or fail requests, and `after` to simulate a lost response to a request that succeeded."""
 
     def __init__(self, clock: Clock) -> None:
-        self.before: Hook = _no_op
-        self.after: Hook = _no_op
+        self.before: Hook = lambda operation, key: None
+        self.after: Hook = lambda operation, key: None
         self.uploads: dict[str, MemoryUpload] = {}
         self._clock = clock
         self._objects: dict[str, _Object] = {}

@@ -21,8 +21,6 @@ _DIRECTORY_BUCKET = "--x-s3"
 
 @dataclass(frozen=True, slots=True)
 class Location:
-    """A parsed bucket URL."""
-
     scheme: str
     """`s3` or `file`."""
     bucket: str

@@ -38,8 +38,6 @@ class TopicStart:
 
 @dataclass(frozen=True, kw_only=True)
 class OwnerClaim:
-    """The content of a claim object."""
-
     epoch: int
     incarnation: Id
     """A random id for each start of the daemon."""

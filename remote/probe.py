@@ -54,8 +54,6 @@ _MD5_IGNORED = ("Content-MD5 verified", False, "corruption during an upload is n
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProbeReport:
-    """What the bucket supports."""
-
     create_if_absent: bool
     """PUT with If-None-Match: * succeeds if, and only if, the key is free."""
     compare_and_swap: bool

@@ -22,8 +22,6 @@ PIECE_BYTES = 512 * 1024
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ObjectInfo:
-    """The metadata of one object."""
-
     key: str
     size: int
     """In bytes."""
@@ -42,8 +40,6 @@ class ObjectInfo:
 
 @dataclass(frozen=True, slots=True)
 class DeleteOutcome:
-    """The result of deleting one key."""
-
     key: str
     refused: str | None
     """The server's error code and message if it refused. None if the object was deleted or did not exist."""

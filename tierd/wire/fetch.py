@@ -53,8 +53,6 @@ MOST_ROWS: Final = 100_000
 
 
 class FetchPartition(NamedTuple):
-    """The requested offset and size limit for one partition."""
-
     partition: int
     offset: int
     max_bytes: int

@@ -6,12 +6,10 @@ from typing import Final, NamedTuple
 from tierd.base.session import NOBODY, Session
 from tierd.wire.api import API, has_flexible_header
 from tierd.wire.errors import BadFrame
-from tierd.wire.primitives import skip_tags
+from tierd.wire.primitives import I32, skip_tags
 
 _FIXED: Final = struct.Struct(">hhih")  # api key, version, correlation id, client id length
-_I32: Final = struct.Struct(">i")
 LENGTH_BYTES: Final = 4
-assert _FIXED.size == 10
 
 
 class RequestHeader(NamedTuple):
@@ -58,10 +56,10 @@ def parse_request_header(frame: memoryview, session: Session = NOBODY) -> tuple[
 
 def response_header(api_key: int, version: int, correlation_id: int) -> bytes:
     """Encode a response header, without the length prefix."""
-    raw = _I32.pack(correlation_id)
+    raw = I32.pack(correlation_id)
     return raw + b"\0" if has_flexible_header(api_key, version) else raw
 
 
 def framed(header: bytes, body: bytes) -> bytes:
     """Return a complete frame: length prefix, header and body."""
-    return _I32.pack(len(header) + len(body)) + header + body
+    return I32.pack(len(header) + len(body)) + header + body

@@ -63,8 +63,6 @@ class ProduceRequest(NamedTuple):
 
 
 class RecordError(NamedTuple):
-    """The error of one record in a rejected batch."""
-
     batch_index: int
     message: str | None
 

@@ -118,9 +118,9 @@ def test_a_bucket_that_does_not_answer_gives_5(capsys: pytest.CaptureFixture[str
     [
         (["--sample", "0%"], "is not a percentage from 0.01% to 100%"),
         (["--sample", "all"], "is not a percentage"),
-        (["--budget-bytes", "5GB"], "sizes are binary"),
+        (["--budget-bytes", "5GB"], "sizes use binary units"),
         (["--budget-requests", "0"], "0 is not in the range"),
-        ([], "say where the logs lie"),
+        ([], "no data directory given"),
     ],
 )
 def test_wrong_arguments(capsys: pytest.CaptureFixture[str], words: list[str], line: str) -> None:

@@ -1,10 +1,18 @@
 """`tierd archive`: serves a bucket read-only to Kafka clients, without local logs."""
 
-from pathlib import Path
+from dataclasses import replace
 
 import click
 
-from tierd.cli.places import PLACE, advertise_option, config_option, listen_option, remote_option, set_option
+from tierd.cli.places import (
+    PLACE,
+    advertise_option,
+    config_option,
+    listen_option,
+    pass_options,
+    remote_option,
+    set_option,
+)
 from tierd.cli.serve import run
 from tierd.config.load import Options, load
 from tierd.config.model import ARCHIVE
@@ -17,20 +25,12 @@ from tierd.config.model import ARCHIVE
 @listen_option
 @advertise_option
 @set_option
-def archive(
-    config: Path | None,
-    remote: str | None,
-    state: Path | None,
-    listen: str | None,
-    advertise: str | None,
-    sets: tuple[str, ...],
-) -> int:
+@pass_options
+def archive(options: Options) -> int:
     """Serve a bucket read-only until SIGTERM. It may have been written by tierd or by Kafka with Aiven's plugin.
 
     The bucket is neither modified nor claimed, so its owner can keep writing to it. Prints `tierd ready on HOST:PORT`
     to stdout when clients can connect.
     """
-    options = Options(
-        config=config, state=state, listen=listen, advertise=advertise, remote=remote, mode=ARCHIVE, sets=sets
-    )
+    options = replace(options, mode=ARCHIVE)
     return run(load(options, need_data=True), options)

@@ -3,7 +3,6 @@
 from contextlib import ExitStack, closing
 from dataclasses import asdict
 from fnmatch import fnmatchcase
-from pathlib import Path
 
 import click
 
@@ -40,16 +39,7 @@ _ORIGINS = {
 @set_option
 @dry_run_option
 @json_option
-def assign_ids(
-    config: Path | None,
-    data: tuple[Path, ...],
-    state: Path | None,
-    remote: str | None,
-    topics: tuple[str, ...],
-    sets: tuple[str, ...],
-    dry_run: bool,
-    as_json: bool,
-) -> int:
+def assign_ids(options: Options, topics: tuple[str, ...], dry_run: bool, as_json: bool) -> int:
     """Write a topic id to every partition directory that has none, so that tierd can append to it and archive it.
 
     Stop tierd and Kafka first. With a bucket, a topic that continues an imported or watched one gets the same id, even
@@ -57,7 +47,7 @@ def assign_ids(
 
     Exits with 1 if a topic cannot be given an id; the other topics get theirs.
     """
-    settings = load(Options(config=config, data=data, state=state, remote=remote, sets=sets), need_data=True)
+    settings = load(options, need_data=True)
     if settings.mode != OWN:
         raise click.UsageError(f"assign-ids is for mode own; mode {settings.mode} never changes partition directories")
     require_directories(settings.data_dirs)

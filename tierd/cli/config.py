@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from pathlib import Path
 
 import click
 
@@ -10,7 +9,7 @@ from tierd.base.errors import StartRefused, Usage
 from tierd.broker.sasl.mechanisms import tokens_of
 from tierd.broker.tls.contexts import TlsSide
 from tierd.cli.client import ask
-from tierd.cli.places import json_option, place_options, set_option, settings_at
+from tierd.cli.places import json_option, place_options, set_option
 from tierd.cli.screen import print_json
 from tierd.config.explain import cautions
 from tierd.config.listeners import Endpoint
@@ -33,14 +32,14 @@ def config() -> None:
 @place_options
 @set_option
 @json_option
-def check(config: Path | None, data: tuple[Path, ...], state: Path | None, sets: tuple[str, ...], as_json: bool) -> int:
+def check(options: Options, as_json: bool) -> int:
     """Report every invalid setting with its value and the allowed range.
 
     Settings that are valid but probably unintended are reported as cautions and do not affect the exit code. Exits with
     2 if a setting is invalid.
     """
     try:
-        settings = load(Options(config=config, data=data, state=state, sets=sets), need_data=True)
+        settings = load(options, need_data=True)
         problems = list(_file_problems(settings))
         if problems:
             raise SettingsError(problems)
@@ -85,20 +84,12 @@ def _file_problems(settings: Settings) -> Iterator[Problem]:
 @click.option("--effective", is_flag=True, help="Include settings that have their default value.")
 @click.option("--topic", metavar="NAME", help="Show the settings of this topic, from the file and --set.")
 @json_option
-def show(
-    config: Path | None,
-    data: tuple[Path, ...],
-    state: Path | None,
-    sets: tuple[str, ...],
-    effective: bool,
-    topic: str | None,
-    as_json: bool,
-) -> int:
+def show(options: Options, effective: bool, topic: str | None, as_json: bool) -> int:
     """Print the configured settings, or all settings with --effective.
 
     Secrets are never printed. Topic settings made by Kafka clients are not included.
     """
-    settings = load(Options(config=config, data=data, state=state, sets=sets))
+    settings = load(options)
     rows = [*_daemon_rows(settings, effective), *_topic_rows(settings, topic or "", effective)]
     if not topic:
         rows += [row for name in sorted(settings.topics) for row in _file_rows(settings, name)]
@@ -114,13 +105,13 @@ def show(
 @config.command("reload", epilog="Example: tierd config reload -c tierd.toml")
 @place_options
 @json_option
-def reload(config: Path | None, data: tuple[Path, ...], state: Path | None, as_json: bool) -> int:
+def reload(options: Options, as_json: bool) -> int:
     """Make the running daemon reload its configuration file, as SIGHUP does, and print what changed.
 
     Changes that need a restart are listed. Exits with 2 if the file is invalid; no setting is changed in that case.
     """
     try:
-        socket = settings_at(config, data, state).control_socket
+        socket = load(options).control_socket
     except SettingsError as error:
         raise Usage(f"{UNCHANGED}:\n{error}") from error
     reply = ask(socket, "reload")

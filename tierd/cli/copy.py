@@ -1,14 +1,14 @@
 """`tierd copy`: makes a running daemon upload closed segments now."""
 
 import math
-from pathlib import Path
 
 import click
 
 from tierd.cli.client import ask
-from tierd.cli.places import dry_run_option, json_option, place_options, settings_at
+from tierd.cli.places import dry_run_option, json_option, place_options
 from tierd.cli.screen import verb_progress
 from tierd.cli.verbs import report
+from tierd.config.load import Options, load
 
 
 @click.command("copy", epilog="Example: tierd copy --data data --roll --wait")
@@ -20,16 +20,7 @@ from tierd.cli.verbs import report
 @click.option("--roll", is_flag=True, help="Roll active segments first, so that they are copied too.")
 @dry_run_option
 @json_option
-def copy(
-    config: Path | None,
-    data: tuple[Path, ...],
-    state: Path | None,
-    wait: bool,
-    timeout_s: float | None,
-    roll: bool,
-    dry_run: bool,
-    as_json: bool,
-) -> int:
+def copy(options: Options, wait: bool, timeout_s: float | None, roll: bool, dry_run: bool, as_json: bool) -> int:
     """Copy all eligible closed segments to the bucket now.
 
     Without --wait, the uploads are queued and the command returns. With --wait, the exit code is 0 only if all closed
@@ -41,7 +32,7 @@ def copy(
         raise click.UsageError("--timeout requires --wait")
     if timeout_s is not None and not math.isfinite(timeout_s):
         raise click.UsageError("--timeout must be a finite number of seconds")
-    socket = settings_at(config, data, state).control_socket
+    socket = load(options).control_socket
     timeout_ms = None if timeout_s is None else int(timeout_s * 1000)
     with verb_progress("copy") as show:
         reply = ask(socket, "copy", on_progress=show, wait=wait, roll=roll, timeout_ms=timeout_ms, dry_run=dry_run)

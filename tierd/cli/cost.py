@@ -11,8 +11,9 @@ import click
 from tierd.base.errors import TierdError
 from tierd.cli.arguments import Month
 from tierd.cli.client import NotRunning, ask
-from tierd.cli.places import json_option, place_options, settings_at
+from tierd.cli.places import json_option, place_options
 from tierd.cli.screen import money, print_json, size
+from tierd.config.load import Options, load
 from tierd.config.model import Settings
 from tierd.config.state_files import CATALOG, USAGE
 from tierd.storage.database import DatabaseDamaged
@@ -28,13 +29,13 @@ _NO_TOPIC = "(none)"
 @place_options
 @click.option("--month", metavar="YYYY-MM", type=Month(), help="Month to report, in UTC. Default: the current month.")
 @json_option
-def cost(config: Path | None, data: tuple[Path, ...], state: Path | None, month: str | None, as_json: bool) -> int:
+def cost(options: Options, month: str | None, as_json: bool) -> int:
     """Show a month's bucket requests and traffic by topic and operation, their cost, and the monthly storage cost.
 
     Prices come from the prices.* settings. The daemon does not have to be running. Requests made by verify and restore
     are not included; those commands report their own.
     """
-    settings = settings_at(config, data, state)
+    settings = load(options)
     try:
         document = ask(settings.control_socket, "cost", month=month).result
     except NotRunning:

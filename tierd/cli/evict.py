@@ -1,25 +1,24 @@
 """`tierd evict`: makes a running daemon delete local segments that are in the bucket."""
 
-from pathlib import Path
-
 import click
 
 from tierd.cli.client import ask
-from tierd.cli.places import dry_run_option, json_option, place_options, settings_at
+from tierd.cli.places import dry_run_option, json_option, place_options
 from tierd.cli.screen import verb_progress
 from tierd.cli.verbs import report
+from tierd.config.load import Options, load
 
 
 @click.command("evict", epilog="Example: tierd evict --data data --dry-run")
 @place_options
 @dry_run_option
 @json_option
-def evict(config: Path | None, data: tuple[Path, ...], state: Path | None, dry_run: bool, as_json: bool) -> int:
+def evict(options: Options, dry_run: bool, as_json: bool) -> int:
     """Delete every local segment that is committed to the bucket, regardless of local retention.
 
     Segments that are not copied yet are kept, which is not an error. Exits with 5 if the bucket is not claimed.
     """
-    socket = settings_at(config, data, state).control_socket
+    socket = load(options).control_socket
     with verb_progress("evict") as show:
         reply = ask(socket, "evict", on_progress=show, dry_run=dry_run)
     report("would be evicted" if dry_run else "evicted", reply, as_json=as_json)

@@ -1,6 +1,7 @@
 """`tierd export-metadata`: writes the remote log metadata topic that Kafka needs to take over a bucket."""
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from secrets import token_bytes
 from typing import Any
@@ -12,7 +13,15 @@ from tierd.base.disk import Disk
 from tierd.base.errors import StartRefused
 from tierd.base.exits import Exit
 from tierd.base.ids import ID_BYTES, TopicPartition, Uuid
-from tierd.cli.places import config_option, dry_run_option, json_option, remote_option, require_bucket_url, set_option
+from tierd.cli.places import (
+    config_option,
+    dry_run_option,
+    json_option,
+    pass_options,
+    remote_option,
+    require_bucket_url,
+    set_option,
+)
 from tierd.cli.screen import print_json, size, verb_progress
 from tierd.cli.surveying import survey
 from tierd.config.load import Options, load
@@ -54,21 +63,20 @@ def _parse_topic_id(_context: click.Context, _option: click.Parameter, text: str
     "--topic-id", metavar="ID", callback=_parse_topic_id, help="Id of that topic, if Kafka has it. Default: a new id."
 )
 @click.option(
-    "--node-id", metavar="N", type=click.IntRange(0), default=0, help="Broker id recorded in topic deletions."
+    "--node-id", "broker_id", metavar="N", type=click.IntRange(0), default=0, help="Broker id in deletion records."
 )
 @config_option
 @set_option
 @dry_run_option
 @json_option
+@pass_options
 def export_metadata(
-    remote: str | None,
+    options: Options,
     to: Path,
     topics: tuple[str, ...],
     partitions: int,
     topic_id: Uuid | None,
-    node_id: int,
-    config: Path | None,
-    sets: tuple[str, ...],
+    broker_id: int,
     dry_run: bool,
     as_json: bool,
 ) -> int:
@@ -80,7 +88,7 @@ def export_metadata(
 
     Exits with 1 if the manifest of a segment cannot be read; that segment is not exported.
     """
-    settings = load(Options(config=config, data=(to,), remote=remote, sets=sets))
+    settings = load(replace(options, data=(to,)))
     url, target = require_bucket_url(settings), settings.data_dirs[0]
     _check_topic_absent(target)
     with survey(settings, url) as bucket_survey:
@@ -89,7 +97,7 @@ def export_metadata(
         unreadable: Sequence[Unreadable] = ()
         if not dry_run:
             topic_id = topic_id or Uuid(token_bytes(ID_BYTES))
-            unreadable = _write_partitions(bucket_survey.bucket, export, target, topic_id, partitions, node_id)
+            unreadable = _write_partitions(bucket_survey.bucket, export, target, topic_id, partitions, broker_id)
             document |= {"topic_id": str(topic_id)}
     if as_json:
         print_json(

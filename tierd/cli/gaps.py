@@ -4,15 +4,15 @@ import getpass
 import os
 import socket
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import Any
 
 import click
 
 from tierd.cli.arguments import Offsets, Partition
 from tierd.cli.client import Reply, ask
-from tierd.cli.places import dry_run_option, json_option, place_options, settings_at
+from tierd.cli.places import dry_run_option, json_option, place_options
 from tierd.cli.screen import print_json
+from tierd.config.load import Options, load
 
 
 @click.group("gaps", epilog="Example: tierd gaps list --data data")
@@ -23,9 +23,9 @@ def gaps() -> None:
 @gaps.command("list", epilog="Example: tierd gaps list --data data")
 @place_options
 @json_option
-def list_(config: Path | None, data: tuple[Path, ...], state: Path | None, as_json: bool) -> int:
+def list_(options: Options, as_json: bool) -> int:
     """List the missing offset ranges, including those already accepted."""
-    reply = ask(settings_at(config, data, state).control_socket, "gaps")
+    reply = ask(load(options).control_socket, "gaps")
     _print_gaps(reply, as_json=as_json)
     return reply.exit
 
@@ -39,10 +39,8 @@ def list_(config: Path | None, data: tuple[Path, ...], state: Path | None, as_js
 @dry_run_option
 @json_option
 def accept(
+    options: Options,
     partition: tuple[str, int],
-    config: Path | None,
-    data: tuple[Path, ...],
-    state: Path | None,
     offsets: tuple[int, int] | None,
     why: str,
     who: str | None,
@@ -57,7 +55,7 @@ def accept(
     if not why.strip():
         raise click.UsageError("--why must not be empty")
     reply = ask(
-        settings_at(config, data, state).control_socket,
+        load(options).control_socket,
         "accept_gap",
         topic=partition[0],
         partition=partition[1],

@@ -17,7 +17,7 @@ from tierd.base.errors import StartRefused, Usage
 from tierd.base.exits import Exit
 from tierd.base.ids import ID_BYTES, TopicPartition, Uuid
 from tierd.cli.alone import alone_in
-from tierd.cli.places import config_option, dry_run_option, json_option, set_option
+from tierd.cli.places import config_option, dry_run_option, json_option, pass_options, set_option
 from tierd.cli.screen import print_json, size, verb_progress
 from tierd.config.load import Options, load
 from tierd.config.model import Settings
@@ -53,16 +53,9 @@ _PATH = click.Path(path_type=Path)
 @set_option
 @dry_run_option
 @json_option
+@pass_options
 def import_logs(
-    sources: tuple[Path, ...],
-    remote: str,
-    state: Path,
-    topics: tuple[str, ...],
-    active: bool,
-    config: Path | None,
-    sets: tuple[str, ...],
-    dry_run: bool,
-    as_json: bool,
+    options: Options, sources: tuple[Path, ...], topics: tuple[str, ...], active: bool, dry_run: bool, as_json: bool
 ) -> int:
     """Copy the closed segments of Kafka log directories into a bucket.
 
@@ -73,7 +66,7 @@ def import_logs(
     Exits with 1 if records are missing or cannot be imported (everything else is imported), with 3 if closed segments
     are left for a later import, and with 5 if the bucket is unavailable.
     """
-    settings = load(Options(config=config, state=state, remote=remote, sets=sets))
+    settings = load(options)
     if (settings.state_dir / REGISTRY).exists():
         raise StartRefused(f"{settings.state_dir} is the state directory of a daemon: use another --state")
     directories = tuple(path.absolute() for path in sources)

@@ -11,9 +11,10 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from tierd.base.errors import Usage
 from tierd.cli.client import ask
-from tierd.cli.places import dry_run_option, json_option, place_options, settings_at
+from tierd.cli.places import dry_run_option, json_option, place_options
 from tierd.cli.screen import print_json, size, verb_progress
 from tierd.cli.verbs import report
+from tierd.config.load import Options, load
 from tierd.storage.disk import PosixDisk
 
 KEY_BITS = 3072
@@ -27,9 +28,9 @@ def keys() -> None:
 @keys.command("list", epilog="Example: tierd keys list --data data")
 @place_options
 @json_option
-def list_(config: Path | None, data: tuple[Path, ...], state: Path | None, as_json: bool) -> int:
+def list_(options: Options, as_json: bool) -> int:
     """Show how many segments are encrypted under each key. Remove a key only if it is shown as "not needed"."""
-    rows = ask(settings_at(config, data, state).control_socket, "keys").result
+    rows = ask(load(options).control_socket, "keys").result
     if as_json:
         print_json({"keys": rows})
         return 0
@@ -90,12 +91,12 @@ def _create_file(path: Path, pem: bytes, mode: int) -> None:
 @place_options
 @dry_run_option
 @json_option
-def rotate(config: Path | None, data: tuple[Path, ...], state: Path | None, dry_run: bool, as_json: bool) -> int:
+def rotate(options: Options, dry_run: bool, as_json: bool) -> int:
     """Rewrap the data keys of all encrypted segments with the active key, remote.encryption.key.active.
 
     Only manifests are rewritten. After an interruption, run the command again to continue.
     """
-    socket = settings_at(config, data, state).control_socket
+    socket = load(options).control_socket
     with verb_progress("rotate") as show:
         reply = ask(socket, "rotate keys", on_progress=show, dry_run=dry_run)
     report("would be rewrapped" if dry_run else "rewrapped", reply, as_json=as_json)

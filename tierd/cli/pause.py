@@ -2,14 +2,14 @@
 
 import time
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any
 
 import click
 
 from tierd.cli.client import ask
-from tierd.cli.places import dry_run_option, json_option, place_options, settings_at
+from tierd.cli.places import dry_run_option, json_option, place_options
 from tierd.cli.screen import print_json, size
+from tierd.config.load import Options, load
 
 
 @click.command("pause", epilog="Example: tierd pause --data data --why 'network maintenance'")
@@ -17,15 +17,13 @@ from tierd.cli.screen import print_json, size
 @click.option("--why", default="", metavar="TEXT", help="Reason, shown by `tierd status` during the pause.")
 @dry_run_option
 @json_option
-def pause(
-    config: Path | None, data: tuple[Path, ...], state: Path | None, why: str, dry_run: bool, as_json: bool
-) -> int:
+def pause(options: Options, why: str, dry_run: bool, as_json: bool) -> int:
     """Pause copying to the bucket until `tierd resume`. The pause survives restarts.
 
     Uploads in progress are cancelled and start over after the pause. Remote reads, retention, eviction and metadata
     updates continue. Producers can write as long as there is free disk space.
     """
-    socket = settings_at(config, data, state).control_socket
+    socket = load(options).control_socket
     reply = ask(socket, "pause", why=why, since_ms=time.time_ns() // 1_000_000, dry_run=dry_run)
     if as_json:
         print_json(reply.result)

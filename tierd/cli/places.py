@@ -1,13 +1,15 @@
 """Options that several commands share, and the settings that they select."""
 
 from collections.abc import Callable
+from dataclasses import fields
+from functools import wraps
 from pathlib import Path
 from typing import Any
 
 import click
 
 from tierd.base.errors import Usage
-from tierd.config.load import Options, load
+from tierd.config.load import Options
 from tierd.config.model import Settings
 
 PLACE = click.Path(path_type=Path, readable=False)
@@ -24,15 +26,20 @@ json_option = click.option("--json", "as_json", is_flag=True, help="Print the re
 dry_run_option = click.option("--dry-run", is_flag=True, help="Show what would be done, without changing anything.")
 
 
-def place_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add -c, --data and --state, which locate a daemon and its files."""
-    return config_option(data_option(state_option(command)))
+def pass_options(command: Callable[..., int]) -> Callable[..., int]:
+    """Collect the click parameters that are fields of Options, and pass them as the command's first argument."""
+
+    @wraps(command)
+    def wrapper(**values: Any) -> int:
+        selected = {field.name: values.pop(field.name) for field in fields(Options) if field.name in values}
+        return command(Options(**selected), **values)
+
+    return wrapper
 
 
-def settings_at(config: Path | None, data: tuple[Path, ...], state: Path | None) -> Settings:
-    """Load the settings for the location options. Raise SettingsError if none of them was given."""
-    return load(Options(config=config, data=data, state=state))
-    return load(Options(config=config, data=data, state=state))
+def place_options(command: Callable[..., int]) -> Callable[..., int]:
+    """Add -c, --data and --state, which locate a daemon and its files, and apply `pass_options`."""
+    return config_option(data_option(state_option(pass_options(command))))
 
 
 def has_files(settings: Settings) -> bool:

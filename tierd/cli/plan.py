@@ -35,22 +35,13 @@ _INDEX_SUFFIXES = (names.Suffix.INDEX, names.Suffix.TIME_INDEX, names.Suffix.TXN
 )
 @click.option("--read-per-day", metavar="SIZE", type=Bytes(), default=0, help="Remote reads per day. Default: 0.")
 @json_option
-def plan(
-    data: tuple[Path, ...],
-    state: Path | None,
-    config: Path | None,
-    sets: tuple[str, ...],
-    rate: int,
-    per_day: int | None,
-    read_per_day: int,
-    as_json: bool,
-) -> int:
+def plan(options: Options, rate: int, per_day: int | None, read_per_day: int, as_json: bool) -> int:
     """Estimate the time and cost of uploading all closed segments, and the monthly cost from then on.
 
     --data may name the log directories of tierd or of Kafka. They are only read, and no bucket is accessed. Prices come
     from the prices.* settings.
     """
-    settings = load(Options(config=config, data=data, state=state, sets=sets))
+    settings = load(options)
     partitions = list(_tiered_partitions(settings))
     if not partitions:
         raise Usage(f"no partitions to copy in {', '.join(map(str, settings.data_dirs)) or 'any data directory'}")

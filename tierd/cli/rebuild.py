@@ -14,8 +14,9 @@ from tierd.base.errors import Usage
 from tierd.base.exits import Exit
 from tierd.base.ids import Uuid
 from tierd.cli.alone import alone_in
-from tierd.cli.places import dry_run_option, json_option, place_options, settings_at
+from tierd.cli.places import dry_run_option, json_option, place_options
 from tierd.cli.screen import print_json, size, stderr
+from tierd.config.load import Options, load
 from tierd.config.model import Settings
 from tierd.config.state_files import ARCHIVE_DATA, CATALOG, REGISTRY
 
@@ -26,13 +27,13 @@ _MAX_LISTED_DIFFERENCES = 1000
 @place_options
 @dry_run_option
 @json_option
-def rebuild(config: Path | None, data: tuple[Path, ...], state: Path | None, dry_run: bool, as_json: bool) -> int:
+def rebuild(options: Options, dry_run: bool, as_json: bool) -> int:
     """Rebuild the catalog from the bucket, and list how the old catalog differed. Stop tierd first.
 
     tierd also rebuilds a missing catalog at startup, but this command shows its progress and does not claim the bucket.
     The bucket is only read, and the old catalog is kept in the state directory.
     """
-    settings = settings_at(config, data, state)
+    settings = load(options)
     url, archive_id = _stored_bucket(settings)
     with alone_in(settings.state_dir, "tierd is running: stop it first"), _progress() as show:
         result = _rebuild_catalog(settings, url, archive_id, show, dry_run=dry_run)

@@ -1,7 +1,6 @@
 """`tierd relocate`: points a state directory at a complete copy of its archive."""
 
 from contextlib import ExitStack, closing
-from pathlib import Path
 from typing import Any
 
 import click
@@ -34,15 +33,7 @@ _MAX_LISTED_PROBLEMS = 1000
 @set_option
 @dry_run_option
 @json_option
-def relocate(
-    config: Path | None,
-    data: tuple[Path, ...],
-    state: Path | None,
-    remote: str | None,
-    sets: tuple[str, ...],
-    dry_run: bool,
-    as_json: bool,
-) -> int:
+def relocate(options: Options, dry_run: bool, as_json: bool) -> int:
     """Switch a stopped tierd to a complete copy of its archive, keeping topics, users and ACLs.
 
     The copy must have the same archive id and every object that the catalog lists, with the same size. Neither bucket
@@ -51,7 +42,7 @@ def relocate(
 
     Exits with 1 if the copy is incomplete, and with 4 if it is another archive or tierd is running.
     """
-    settings = load(Options(config=config, data=data, state=state, remote=remote, sets=sets))
+    settings = load(options)
     if (url := settings.remote.url) is None:
         raise Usage("no bucket given: pass the URL of the copy with --remote")
     if not (settings.state_dir / REGISTRY).exists():

@@ -10,7 +10,15 @@ import click
 from tierd.base.clock import SystemClock
 from tierd.base.errors import StartRefused
 from tierd.base.exits import Exit
-from tierd.cli.places import config_option, dry_run_option, json_option, remote_option, require_bucket_url, set_option
+from tierd.cli.places import (
+    config_option,
+    dry_run_option,
+    json_option,
+    pass_options,
+    remote_option,
+    require_bucket_url,
+    set_option,
+)
 from tierd.cli.restore_bounds import asked_for, bounds_of, cautions, check_ids
 from tierd.cli.restore_groups import group_facts, in_words, offsets_topic, write_groups
 from tierd.cli.restore_kafka import FORMATTED, check_formatted, write_bootstrap
@@ -57,8 +65,9 @@ _PATH = click.Path(path_type=Path)
 @set_option
 @dry_run_option
 @json_option
+@pass_options
 def restore(
-    remote: str | None,
+    options: Options,
     to: Path,
     topics: tuple[str, ...],
     until: str | None,
@@ -68,9 +77,6 @@ def restore(
     thaw: bool,
     thaw_days: int,
     thaw_tier: str,
-    state: Path | None,
-    config: Path | None,
-    sets: tuple[str, ...],
     dry_run: bool,
     as_json: bool,
 ) -> int:
@@ -91,7 +97,7 @@ def restore(
 
     Exits with 1 if offsets are missing from the bucket; everything else is restored.
     """
-    settings = load(Options(config=config, data=(to,), state=state, remote=remote, sets=sets))
+    settings = load(replace(options, data=(to,)))
     if thaw:
         return thaw_bucket(settings, topics, days=thaw_days, tier=thaw_tier, dry_run=dry_run, as_json=as_json)
     url = require_bucket_url(settings)

@@ -1,21 +1,20 @@
 """`tierd resume`: makes a running daemon continue uploading after `tierd pause`."""
 
-from pathlib import Path
-
 import click
 
 from tierd.cli.client import ask
-from tierd.cli.places import dry_run_option, json_option, place_options, settings_at
+from tierd.cli.places import dry_run_option, json_option, place_options
 from tierd.cli.screen import print_json, size
+from tierd.config.load import Options, load
 
 
 @click.command("resume", epilog="Example: tierd resume --data data")
 @place_options
 @dry_run_option
 @json_option
-def resume(config: Path | None, data: tuple[Path, ...], state: Path | None, dry_run: bool, as_json: bool) -> int:
+def resume(options: Options, dry_run: bool, as_json: bool) -> int:
     """Resume copying to the bucket, oldest segments first."""
-    socket = settings_at(config, data, state).control_socket
+    socket = load(options).control_socket
     reply = ask(socket, "resume", dry_run=dry_run)
     result = reply.result
     if as_json:

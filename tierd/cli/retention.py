@@ -1,6 +1,7 @@
 """`tierd retention --dry-run`: previews which segments retention will delete, when, and why."""
 
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -29,17 +30,7 @@ from tierd.config.units import show_ms
     "--within", metavar="DURATION", type=Duration(), default=DAY_MS, help="How far to look ahead. Default: 1d."
 )
 @json_option
-def retention(
-    config: Path | None,
-    data: tuple[Path, ...],
-    state: Path | None,
-    remote: str | None,
-    sets: tuple[str, ...],
-    dry_run: bool,
-    topic: str | None,
-    within: int,
-    as_json: bool,
-) -> int:
+def retention(options: Options, dry_run: bool, topic: str | None, within: int, as_json: bool) -> int:
     """Show which segments will be deleted from local disk and from the bucket, when, and under which limit.
 
     Nothing is changed, and the forecast assumes no new writes. If the daemon is stopped, its files are read. With
@@ -49,12 +40,11 @@ def retention(
         raise click.UsageError(
             "pass --dry-run: only the daemon enforces retention, every log.retention.check.interval.ms"
         )
-    if remote is not None:
+    if options.remote is not None:
         with TemporaryDirectory(prefix="tierd-") as empty_state:
-            options = Options(config=config, state=Path(empty_state), remote=remote, sets=sets)
-            document = _preview_remote(load(options), within, topic)
+            document = _preview_remote(load(replace(options, data=(), state=Path(empty_state))), within, topic)
     else:
-        document = _preview_daemon(load(Options(config=config, data=data, state=state)), within, topic)
+        document = _preview_daemon(load(replace(options, sets=())), within, topic)
     if as_json:
         print_json(document)
     else:

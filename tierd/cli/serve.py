@@ -52,39 +52,11 @@ log = logging.getLogger(__name__)
 @click.option("--node-id", metavar="N", type=int, help="Node id; in watch mode, that of the Kafka broker.")
 @click.option("--bootstrap", metavar="HOST:PORT", help="Watch mode: bootstrap address of the Kafka cluster.")
 @set_option
-def serve(
-    config: Path | None,
-    data: tuple[Path, ...],
-    state: Path | None,
-    listen: str | None,
-    advertise: str | None,
-    remote: str | None,
-    lost: tuple[Path, ...],
-    take_over: bool,
-    recover: bool,
-    mode: str | None,
-    kafka_config: Path | None,
-    node_id: int | None,
-    bootstrap: str | None,
-    sets: tuple[str, ...],
-) -> int:
+def serve(options: Options, lost: tuple[Path, ...], take_over: bool, recover: bool) -> int:
     """Run the daemon until SIGTERM. A second SIGTERM stops it without waiting for clients.
 
     Prints `tierd ready on HOST:PORT` to stdout when clients can connect.
     """
-    options = Options(
-        config=config,
-        data=data,
-        state=state,
-        listen=listen,
-        advertise=advertise,
-        remote=remote,
-        mode=mode,
-        kafka_config=kafka_config,
-        node_id=node_id,
-        bootstrap=bootstrap,
-        sets=sets,
-    )
     settings = load(options, need_data=True)
     if take_over and settings.remote.url is None:
         raise click.UsageError("--take-over requires a bucket: pass --remote URL")

@@ -2,7 +2,6 @@
 
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from pathlib import Path
 from typing import Any
 
 import click
@@ -11,9 +10,10 @@ from rich.markup import escape
 from rich.table import Table
 
 from tierd.cli.client import NotRunning, ask
-from tierd.cli.places import has_files, json_option, place_options, settings_at
+from tierd.cli.places import has_files, json_option, place_options
 from tierd.cli.refused import refused_line
 from tierd.cli.screen import age, print_json, size
+from tierd.config.load import Options, load
 from tierd.daemon.offline.status import offline_status
 from tierd.remote.view import ClaimState
 
@@ -36,12 +36,12 @@ _MAX_COLUMN_WIDTH, _MIN_TEXT_WIDTH = 40, 12
 @click.command("status", epilog="Example: tierd status --data data")
 @place_options
 @json_option
-def status(config: Path | None, data: tuple[Path, ...], state: Path | None, as_json: bool) -> int:
+def status(options: Options, as_json: bool) -> int:
     """Show each partition's offsets and size in both tiers, and why its next segment is not copied yet.
 
     The daemon does not have to be running. End offsets are exclusive. Unknown values are shown as - (null in JSON).
     """
-    settings = settings_at(config, data, state)
+    settings = load(options)
     try:
         document = ask(settings.control_socket, "status").result
     except NotRunning:

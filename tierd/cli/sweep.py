@@ -1,15 +1,15 @@
 """`tierd sweep`: makes a running daemon delete orphaned objects from the bucket."""
 
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any
 
 import click
 
 from tierd.cli.client import ask
-from tierd.cli.places import dry_run_option, json_option, place_options, settings_at
+from tierd.cli.places import dry_run_option, json_option, place_options
 from tierd.cli.refused import locked, refused_line
 from tierd.cli.screen import print_json, size
+from tierd.config.load import Options, load
 
 
 @click.command("sweep", epilog="Example: tierd sweep --data data --dry-run")
@@ -17,14 +17,7 @@ from tierd.cli.screen import print_json, size
 @click.option("--purge-versions", is_flag=True, help="In a versioned bucket, also delete noncurrent versions.")
 @dry_run_option
 @json_option
-def sweep(
-    config: Path | None,
-    data: tuple[Path, ...],
-    state: Path | None,
-    purge_versions: bool,
-    dry_run: bool,
-    as_json: bool,
-) -> int:
+def sweep(options: Options, purge_versions: bool, dry_run: bool, as_json: bool) -> int:
     """Delete orphaned objects: uncommitted copies, abandoned multipart uploads, and the remains of deleted topics.
 
     Only recognized objects that are at least a day old are deleted; the others are listed. Deletes that the bucket
@@ -32,7 +25,7 @@ def sweep(
 
     Exits with 1 if the bucket refuses a delete, and with 5 if the bucket is not claimed.
     """
-    socket = settings_at(config, data, state).control_socket
+    socket = load(options).control_socket
     reply = ask(socket, "sweep", dry_run=dry_run, purge=purge_versions)
     if as_json:
         print_json(reply.result)

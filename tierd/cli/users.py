@@ -18,8 +18,9 @@ from tierd.broker.registry import Registry
 from tierd.broker.sasl.scram import LEAST_ITERATIONS, MOST_ITERATIONS, Credential, Mechanism, new_credential
 from tierd.broker.sasl.users import Key, change, credentials
 from tierd.cli.client import NotRunning, ask
-from tierd.cli.places import PLACE, dry_run_option, json_option, place_options, settings_at
+from tierd.cli.places import PLACE, dry_run_option, json_option, place_options
 from tierd.cli.screen import print_json
+from tierd.config.load import Options, load
 from tierd.config.model import Settings
 from tierd.config.state_files import REGISTRY
 from tierd.storage.disk import PosixDisk
@@ -54,20 +55,18 @@ def users() -> None:
 @dry_run_option
 @json_option
 def add(
+    options: Options,
     name: str,
     mechanisms: tuple[str, ...],
     iterations: int,
     password_file: Path | None,
-    config: Path | None,
-    data: tuple[Path, ...],
-    state: Path | None,
     dry_run: bool,
     as_json: bool,
 ) -> int:
     """Set the password of user NAME. Without --password-file, it is prompted for or read from stdin."""
     if not name or name.strip() != name:
         raise Usage("a user name must not be empty, or begin or end with whitespace")
-    settings = settings_at(config, data, state)
+    settings = load(options)
     selected = [Mechanism.named(mechanism) for mechanism in dict.fromkeys(mechanisms or _MECHANISMS)]
     password = _read_password(password_file)
     updated = {(name, mechanism): new_credential(mechanism, password, iterations) for mechanism in selected}
@@ -84,20 +83,12 @@ def add(
 @place_options
 @dry_run_option
 @json_option
-def remove(
-    name: str,
-    mechanism: str | None,
-    config: Path | None,
-    data: tuple[Path, ...],
-    state: Path | None,
-    dry_run: bool,
-    as_json: bool,
-) -> int:
+def remove(options: Options, name: str, mechanism: str | None, dry_run: bool, as_json: bool) -> int:
     """Remove the credentials of user NAME. A user without any credentials left is disconnected immediately.
 
     Exits with 1 if there is no such credential.
     """
-    settings = settings_at(config, data, state)
+    settings = load(options)
     matching = [key for key in _list_credentials(settings) if key[0] == name and mechanism in (None, key[1].text)]
     if matching and not dry_run:
         _change_credentials(settings, {}, matching)
@@ -110,9 +101,9 @@ def remove(
 @users.command("list", epilog="Example: tierd users list --data data")
 @place_options
 @json_option
-def list_(config: Path | None, data: tuple[Path, ...], state: Path | None, as_json: bool) -> int:
+def list_(options: Options, as_json: bool) -> int:
     """List the users and their SCRAM mechanisms."""
-    stored = _list_credentials(settings_at(config, data, state))
+    stored = _list_credentials(load(options))
     if as_json:
         print_json([{"user": user, "mechanism": mech.text, "iterations": n} for (user, mech), n in stored.items()])
         return 0

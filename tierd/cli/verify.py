@@ -49,11 +49,7 @@ _RANGES_PER_REQUEST = 500
 @click.option("--anew", is_flag=True, help="Start over instead of resuming an unfinished run.")
 @json_option
 def verify(
-    config: Path | None,
-    data: tuple[Path, ...],
-    state: Path | None,
-    remote: str | None,
-    sets: tuple[str, ...],
+    options: Options,
     deep: bool,
     sample: float,
     budget_requests: int | None,
@@ -71,12 +67,9 @@ def verify(
 
     Exits with 1 if any verdict is FAILURE.
     """
-    if heal and not (data or state or config):
+    if heal and not (options.data or options.state or options.config):
         raise click.UsageError("--heal requires a running tierd: pass --data, --state or -c")
-    with _load_settings(Options(config=config, data=data, state=state, remote=remote, sets=sets)) as (
-        settings,
-        has_state,
-    ):
+    with _load_settings(options) as (settings, has_state):
         url = settings.remote.url
         if url is None:
             raise Usage("no bucket given: pass --remote URL, or the --data, --state or -c of a tierd with a bucket")
@@ -87,7 +80,7 @@ def verify(
             Budget(budget_requests, budget_bytes),
             file,
             anew=anew,
-            local=_local_state(settings) if has_state and remote is None else None,
+            local=_local_state(settings) if has_state and options.remote is None else None,
         )
     if as_json:
         print_json(_document(report))

@@ -1,7 +1,6 @@
 """`tierd why`: explains why a segment is not copied, not evicted, or not deleted from the bucket."""
 
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any
 
 import click
@@ -9,8 +8,9 @@ import click
 from tierd.base.ids import TopicPartition
 from tierd.cli.arguments import Partition
 from tierd.cli.client import NotRunning, ask
-from tierd.cli.places import has_files, json_option, place_options, settings_at
+from tierd.cli.places import has_files, json_option, place_options
 from tierd.cli.screen import print_json, size
+from tierd.config.load import Options, load
 
 _MESSAGES = {
     "copy": ("are not in the bucket", "everything is copied to the bucket"),
@@ -26,17 +26,10 @@ _MESSAGES = {
 @click.option("--local", "question", flag_value="local", help="Explain why the oldest local segment is not evicted.")
 @click.option("--remote", "question", flag_value="remote", help="Explain why the oldest remote segment is not deleted.")
 @json_option
-def why(
-    partition: tuple[str, int],
-    config: Path | None,
-    data: tuple[Path, ...],
-    state: Path | None,
-    question: str | None,
-    as_json: bool,
-) -> int:
+def why(options: Options, partition: tuple[str, int], question: str | None, as_json: bool) -> int:
     """Explain why the next segment of a partition is not copied: the reason, the details, and what to do."""
     question = question or "copy"
-    settings = settings_at(config, data, state)
+    settings = load(options)
     topic, number = partition
     try:
         answers: Mapping[str, Any] = ask(settings.control_socket, "why", topic=topic, partition=number).result

@@ -151,6 +151,7 @@ class AskingVerbs:
         return copy, local, reply.remote
 
     def _explain_locally(self, partition: Partition, waiting: Waiting) -> _Explanations:
+        """Explain the partition from the broker's state alone, without the tierer."""
         view = partition.view()
         local = why_local(view, (), now_ms=self._broker.partitions.clock.now_ms(), trouble=None, waiting=waiting)
         return why_uncopied(view, waiting, view.closed), local, None

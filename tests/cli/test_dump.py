@@ -71,7 +71,7 @@ def test_damage_is_shown_after_what_is_good() -> None:
     result = _run(path)
     assert result.exit_code == 1
     assert [line.split()[0] for line in result.stdout.splitlines()] == ["#", "batch", "problem"]
-    assert 'problem position=399 reason="batch magic 55, only 0 to 2 are known"' in result.stdout
+    assert 'problem position=399 reason="unknown batch magic 55: expected 0 to 2"' in result.stdout
 
 
 def test_room_is_no_damage() -> None:

@@ -186,7 +186,7 @@ def test_records_that_are_not_those_of_the_prefix_need_one_of_their_own(place: P
     (place.source / "codec-none-0" / "leader-epoch-checkpoint").write_text("0\n1\n7 0\n")
     refused = place()
     assert refused.code == 4
-    assert "has other records than these directories: codec-none-0 from offset 0." in refused.err
+    assert "different records than these directories at the same offsets: codec-none-0 from offset 0." in refused.err
     assert "Import them under another prefix (--remote), with another --state" in refused.err
     assert "tierd serve" not in refused.err
     assert tree(place.bucket) == there

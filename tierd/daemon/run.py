@@ -123,7 +123,7 @@ class _Daemon:
             await control.start()
             if http is not None:
                 host, port = await http.start()
-                log.info("serving /health and /metrics", extra={"listening": f"{host}:{port}"})
+                log.info("health and metrics", extra={"listening": f"{host}:{port}"})
             advertised = broker.listeners.advertised("")
             log.info(
                 "ready",

@@ -152,9 +152,9 @@ def test_restore_thaw_command_reports_progress(
     ended = tierd(capsys, *words, "--dry-run")
     assert (ended.code, ended.err) == (0, "")
     assert ended.out.splitlines() == [
-        "GLACIER: 2 objects, 20 B: 0 can be read, 0 are being thawed, 2 would be asked for",
-        "  a Standard thaw of GLACIER takes 3 to 5 hours; copies stay for 7 days",
-        "give the same command again to look",
+        "GLACIER: 2 objects, 20 B: 0 readable, 0 being retrieved, 2 would be requested",
+        "  Standard retrieval from GLACIER takes 3 to 5 hours; copies last 7 days",
+        "repeat this command to check progress",
     ]
     assert tierd(capsys, *words, "--thaw-days", "2").code == 0
     report = json.loads(tierd(capsys, *words, "--json").out)
@@ -166,5 +166,5 @@ def test_restore_thaw_command_reports_progress(
 def test_thaw_is_rejected_for_a_file_bucket(tmp_path: Path) -> None:
     remote = Remote(url=f"file:{tmp_path}")
     bucket = open_store(f"file:{tmp_path}", remote, disk=PosixDisk(), clock=SystemClock())
-    with pytest.raises(Usage, match="it is no S3 bucket"):
+    with pytest.raises(Usage, match="is not an S3 bucket"):
         thaw(bucket, (), days=1, tier="Standard", dry=True)

@@ -9,12 +9,12 @@ from pathlib import Path
 import click
 
 from bench import bucket_rows, cleaning_rows, crowd_rows, opening_rows, rows, servers, table
-from bench.measure import MIB, Others
-from bench.rows import Row, Run
+from bench.measure import MIB, BackgroundLoad
+from bench.rows import RunOptions, ThroughputResult
 from bench.servers import Server
 
-LocalBenchmark = Callable[[list[Server], Run], Row]
-StandaloneBenchmark = Callable[[Run], table.AnyRow | Sequence[table.AnyRow]]
+LocalBenchmark = Callable[[list[Server], RunOptions], ThroughputResult]
+StandaloneBenchmark = Callable[[RunOptions], table.Result | Sequence[table.Result]]
 
 LOCAL: dict[str, LocalBenchmark] = {
     "produce-64k": lambda targets, run: rows.produce(targets, run, 64 * 1024),
@@ -32,11 +32,11 @@ STANDALONE: dict[str, StandaloneBenchmark] = {
     "compaction-1k": lambda run: cleaning_rows.compaction(run, 1024),
     "upload": bucket_rows.upload,
     "cold": bucket_rows.cold_sequential,
-    "first": bucket_rows.cold_first,
-    "crowd-produce": lambda run: crowd_rows.crowds(run, "produce"),
-    "crowd-fetch": lambda run: crowd_rows.crowds(run, "fetch"),
-    "crowd-produce-tls": lambda run: crowd_rows.crowds(run, "produce", tls=True),
-    "crowd-fetch-tls": lambda run: crowd_rows.crowds(run, "fetch", tls=True),
+    "first": bucket_rows.cold_first_record,
+    "crowd-produce": lambda run: crowd_rows.measure_connections(run, "produce"),
+    "crowd-fetch": lambda run: crowd_rows.measure_connections(run, "fetch"),
+    "crowd-produce-tls": lambda run: crowd_rows.measure_connections(run, "produce", tls=True),
+    "crowd-fetch-tls": lambda run: crowd_rows.measure_connections(run, "fetch", tls=True),
 }
 """Benchmarks that start their own servers."""
 NAMES = [*LOCAL, *STANDALONE]
@@ -65,11 +65,11 @@ def main(
 ) -> None:
     """Run the given benchmarks, or all of them. Progress goes to stderr and the tables to stdout."""
     selected = [name for name in NAMES if name in names or not names]
-    background = Others()
+    background = BackgroundLoad()
     folder = Path(tempfile.mkdtemp(prefix="tierd-bench-", dir=place))
-    run = Run(folder, mib * MIB, rounds, lambda text: click.echo(text, err=True), kafka, cold, segments)
+    run = RunOptions(folder, mib * MIB, rounds, lambda text: click.echo(text, err=True), kafka, cold, segments)
     try:
-        measured: list[table.AnyRow] = [*_run_local(selected, run)]
+        measured: list[table.Result] = [*_run_local(selected, run)]
         for name in selected:
             if name in STANDALONE:
                 result = STANDALONE[name](run)
@@ -85,20 +85,20 @@ def main(
         json_file.write_text(table.as_json(measured, machine) + "\n")
 
 
-def _run_local(selected: Sequence[str], run: Run) -> list[Row]:
+def _run_local(selected: Sequence[str], run: RunOptions) -> list[ThroughputResult]:
     """Run the selected local benchmarks, which share one tierd without a bucket and one Kafka."""
     selected = [name for name in selected if name in LOCAL]
     if not selected:
         return []
     with ExitStack() as stack:
-        targets = [stack.enter_context(servers.tierd(run.place / "local"))]
-        kafka = stack.enter_context(servers.kafka(run.place / "kafka")) if run.with_kafka else None
+        targets = [stack.enter_context(servers.tierd(run.directory / "local"))]
+        kafka = stack.enter_context(servers.kafka(run.directory / "kafka")) if run.with_kafka else None
         if kafka is not None:
-            run.said("warming up Kafka with 1 GiB")
+            run.report("warming up Kafka with 1 GiB")
             rows.warm_up(kafka)
             targets.append(kafka)
         elif run.with_kafka:
-            run.said("skipping Kafka: Java 17 or Maven is missing")
+            run.report("skipping Kafka: Java 17 or Maven is missing")
         return [LOCAL[name](targets, run) for name in selected]
 
 

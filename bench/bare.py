@@ -139,7 +139,7 @@ def serve(kind: str, path: str) -> None:
                 _SERVE[kind](sock, fd)
 
 
-class Bare:
+class BaselineServer:
     """A baseline server in a child process, and its client."""
 
     def __init__(self, kind: str, path: Path) -> None:
@@ -175,7 +175,7 @@ class Bare:
                 received, position = received + piece_bytes, position + piece_bytes
         return received
 
-    def end(self) -> None:
+    def close(self) -> None:
         self._process.kill()
         self._process.wait()
         assert self._process.stdout is not None

@@ -29,7 +29,7 @@ class _Uploader:
 
     def __init__(self, endpoint: str, *, checked: bool) -> None:
         self._checked = checked
-        self.client = make_client(bare_options(endpoint))
+        self.client = make_client(baseline_s3_options(endpoint))
         self._threads = ThreadPoolExecutor(IN_FLIGHT)
 
     def run(self, bucket: str, files: Sequence[str]) -> None:
@@ -64,13 +64,13 @@ class _Uploader:
         return {"PartNumber": number, "ETag": self.client.upload_part(**upload, PartNumber=number, Body=body)["ETag"]}
 
 
-def bare_options(endpoint: str) -> S3Options:
+def baseline_s3_options(endpoint: str) -> S3Options:
     return S3Options(
         endpoint=endpoint, path_style=True, access_key_id=weed.ACCESS_KEY, secret_access_key=weed.SECRET_KEY
     )
 
 
-class BarePut:
+class BaselineUploader:
     """Runs the upload baseline in a child process."""
 
     def __init__(self, endpoint: str, files: Sequence[Path], *options: str) -> None:

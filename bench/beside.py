@@ -19,7 +19,7 @@ from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from bench import rawclient, servers
-from bench.measure import MIB, Others, Sample, interleaved, private_mib, spread, timed
+from bench.measure import MIB, BackgroundLoad, Sample, interleaved, private_mib, spread, timed
 from bench.rows import batch_of
 from kit import kafka as kafka_kit
 from kit.tiers import until
@@ -28,7 +28,7 @@ from tierd.base.clock import SystemClock
 from tierd.base.ids import Uuid
 from tierd.storage.metadata import encode_partition_metadata
 from tierd.storage.names import META_PROPERTIES, PARTITION_METADATA, Suffix, segment_file
-from tierd.tiering.watching.scan import SETTLED_MS, Look, scan
+from tierd.tiering.watching.scan import MIN_MTIME_AGE_MS, ScanResult, scan_log_dirs
 
 ALONE, WITH_TIERD = "Kafka alone", "with tierd in watch mode"
 SETTINGS = {"log.segment.bytes": str(64 * MIB), "log.segment.delete.delay.ms": "1000"}
@@ -46,7 +46,7 @@ TABLES = ("idle", "busy", "scan")
 def main(tables: Sequence[str], partitions: int, seconds: int, rounds: int, mib: int, files: int) -> None:
     """Measure and print the given tables, or all of them. Progress goes to stderr."""
     for table in tables or TABLES:
-        background = Others()
+        background = BackgroundLoad()
         with tempfile.TemporaryDirectory(prefix="tierd-beside-") as folder:
             directory = Path(folder)
             if table == "scan":
@@ -76,10 +76,12 @@ def _scan(log_dir: Path, partitions: int, files: int) -> list[str]:
         (metadata := folder / PARTITION_METADATA).write_bytes(encode_partition_metadata(Uuid(b"m" * 16)))
         for base, suffix in product(range(files // partitions // len(suffixes)), suffixes):
             os.link(metadata, f"{folder}/{segment_file(base, suffix)}")
-    snapshot, lines = Look(), [f"| scan of {files:,} files | segments found | CPU s |", "| --- | --- | --- |"]
+    snapshot, lines = ScanResult(), [f"| scan of {files:,} files | segments found | CPU s |", "| --- | --- | --- |"]
     for name in ("first scan", "later scans"):
         started_s = time.process_time()
-        snapshot = scan(snapshot, [log_dir], wanted=lambda _: True, now_ms=SystemClock().now_ms() + 2 * SETTLED_MS)
+        snapshot = scan_log_dirs(
+            snapshot, [log_dir], wanted=lambda _: True, now_ms=SystemClock().now_ms() + 2 * MIN_MTIME_AGE_MS
+        )
         found = sum(len(replica.bases) for replica in snapshot.replicas.by_id.values())
         lines.append(f"| {name} | {found:,} | {time.process_time() - started_s:.2f} |")
     return lines

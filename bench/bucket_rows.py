@@ -14,15 +14,15 @@ from functools import partial
 from pathlib import Path
 
 from bench import rawclient
-from bench.bare_put import CHECKED, BarePut, bare_options
-from bench.cold_data import Plan, fill
-from bench.cold_read import Work
+from bench.bare_put import CHECKED, BaselineUploader, baseline_s3_options
+from bench.cold_data import RelayConfig, upload_segments
+from bench.cold_read import ColdReadOptions
 from bench.measure import MIB, Sample, interleaved, timed
 from bench.relay import relay as relaying
-from bench.rows import Row, Run, batch_of
+from bench.rows import RunOptions, ThroughputResult, batch_of
 from bench.servers import Server, tierd
 from kit import tiers, weed
-from tierd.cli.client import ask
+from tierd.cli.client import send_request
 from tierd.remote.s3_client import make_client
 from tierd.storage.batch import parse_header
 from tierd.tiering.reader.options import ReaderOptions
@@ -34,7 +34,7 @@ FIRST_BYTES = 1 * MIB
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Waits:
+class LatencyResult:
     """Response times in milliseconds, by server."""
 
     name: str
@@ -42,29 +42,29 @@ class Waits:
     ms: Mapping[str, Sequence[float]]
 
 
-def upload(run: Run) -> Row:
+def upload(run: RunOptions) -> ThroughputResult:
     """Upload 64 MiB segments with `tierd copy --wait`, compared with boto3 sending two 16 MiB parts at a time.
 
     Each uploader has its own bucket and keeps running between rounds. tierd is paused while new segments are produced.
     """
-    with tierd(run.place / "source") as server:
+    with tierd(run.directory / "source") as server:
         _fill(server, run.total_bytes)
     files = _closed_segments(server)
     with weed.running() as buckets, ExitStack() as stack:
         runs: dict[str, Callable[[], Sample]] = {}
         for name, options in (("bare PUT", ()), ("bare PUT, checked", (CHECKED,))):
-            bare = stack.enter_context(closing(BarePut(buckets.endpoint, files, *options)))
+            bare = stack.enter_context(closing(BaselineUploader(buckets.endpoint, files, *options)))
             bucket = buckets.bucket(f"bare-{len(runs)}")
             runs[name] = partial(
                 timed, partial(bare.run, bucket), {"bare": bare.pid}, partial(buckets.requests, bucket)
             )
         bucket = buckets.bucket("tierd")
-        server = stack.enter_context(tierd(run.place / "copied", f"s3://{bucket}/", server=buckets))
+        server = stack.enter_context(tierd(run.directory / "copied", f"s3://{bucket}/", server=buckets))
         server.create(TOPIC, local_retention_ms="-1")
         runs["tierd"] = partial(_upload_more, server, run.total_bytes, partial(buckets.requests, bucket))
-        samples = interleaved(runs, run.rounds, lambda text: run.said(f"upload, {text}"))
+        samples = interleaved(runs, run.rounds, lambda text: run.report(f"upload, {text}"))
         memory = {"tierd": server.private_mib()}
-    return Row(name="upload, 64 MiB segments", bare="bare PUT", samples=samples, private_mib=memory)
+    return ThroughputResult(name="upload, 64 MiB segments", bare="bare PUT", samples=samples, private_mib=memory)
 
 
 def _upload_more(server: Server, total_bytes: int, requests: Callable[[], int]) -> Sample:
@@ -76,14 +76,14 @@ def _upload_more(server: Server, total_bytes: int, requests: Callable[[], int]) 
     moved_bytes = sum(file.stat().st_size for file in set(_closed_segments(server)) - before)
 
     def copy() -> int:
-        ask(daemon.control, "resume")
+        send_request(daemon.control, "resume")
         tiers.copy(daemon)
         return moved_bytes
 
     return timed(copy, server.pids, requests)
 
 
-def cold_sequential(run: Run) -> Row:
+def cold_sequential(run: RunOptions) -> ThroughputResult:
     """Read all remote-only data from the beginning, compared with the two-process baseline relay.
 
     The cache holds a quarter of the data, so no round benefits from the previous one.
@@ -91,12 +91,12 @@ def cold_sequential(run: Run) -> Row:
     batch = batch_of(BATCH_BYTES)
     with weed.running() as bucket_server, ExitStack() as stack:
         plan = _relay_plan(bucket_server, run, batch)
-        fill(plan, batch)
+        upload_segments(plan, batch)
         relay = stack.enter_context(relaying(plan))
         bucket = bucket_server.bucket("tierd")
         cache_bytes = max(64 * MIB, run.total_bytes // 4)
         server = stack.enter_context(
-            tierd(run.place / "cold", f"s3://{bucket}/", f"remote.cache.bytes={cache_bytes}", server=bucket_server)
+            tierd(run.directory / "cold", f"s3://{bucket}/", f"remote.cache.bytes={cache_bytes}", server=bucket_server)
         )
         _fill(server, run.total_bytes)
         _evict_all(server)
@@ -109,17 +109,19 @@ def cold_sequential(run: Run) -> Row:
                 lambda: fetcher.read(0, run.total_bytes), server.pids, lambda: bucket_server.requests(bucket)
             ),
         }
-        samples = interleaved(runs, run.rounds, lambda text: run.said(f"cold read, {text}"))
+        samples = interleaved(runs, run.rounds, lambda text: run.report(f"cold read, {text}"))
         memory = {"tierd": server.private_mib()}
-    return Row(name="cold sequential read", bare="bare relay", samples=samples, private_mib=memory)
+    return ThroughputResult(name="cold sequential read", bare="bare relay", samples=samples, private_mib=memory)
 
 
-def _relay_plan(server: weed.Weed, run: Run, batch: bytes) -> Plan:
-    work = Work(total_bytes=run.total_bytes, rounds=run.rounds, fetch_bytes=FETCH_BYTES, batch_bytes=len(batch))
-    return replace(work.plan(server, batch), place=str(run.place / "relay"))
+def _relay_plan(server: weed.Weed, run: RunOptions, batch: bytes) -> RelayConfig:
+    work = ColdReadOptions(
+        total_bytes=run.total_bytes, rounds=run.rounds, fetch_bytes=FETCH_BYTES, batch_bytes=len(batch)
+    )
+    return replace(work.plan(server, batch), place=str(run.directory / "relay"))
 
 
-def cold_first(run: Run) -> Waits:
+def cold_first_record(run: RunOptions) -> LatencyResult:
     """Fetch once at a random remote offset, with and without cached indexes, compared with a 1 MiB GET.
 
     Segments are 16 MiB, and each offset is in a range that was not read before. The two components of the latency are
@@ -131,8 +133,8 @@ def cold_first(run: Run) -> Waits:
     large, small = "bare GET of 1 MiB", f"bare GET of {first_bytes // 1024} KiB"
     uncached, indexed, cached = "tierd, indexes not cached", "tierd, indexes cached", "tierd, records cached"
     ms: dict[str, list[float]] = {name: [] for name in (large, small, uncached, indexed, cached)}
-    with weed.running() as buckets, closing(make_client(bare_options(buckets.endpoint))) as client:
-        bucket, directory = buckets.bucket("tierd"), run.place / "first"
+    with weed.running() as buckets, closing(make_client(baseline_s3_options(buckets.endpoint))) as client:
+        bucket, directory = buckets.bucket("tierd"), run.directory / "first"
         started = partial(tierd, directory, f"s3://{bucket}/", "segment.bytes=16MiB", server=buckets)
         with started() as server:
             _fill(server, run.total_bytes)
@@ -152,8 +154,8 @@ def cold_first(run: Run) -> Waits:
                     ms[small].append(get_ms(first_bytes))
                     ms[cached].append(_fetch_ms(fetcher, offset))
                     ms[large].append(get_ms(FIRST_BYTES))
-            run.said(f"cold first record, round {number + 1} of {run.rounds}")
-    return Waits(name="cold first record", bare=large, ms=ms)
+            run.report(f"cold first record, round {number + 1} of {run.rounds}")
+    return LatencyResult(name="cold first record", bare=large, ms=ms)
 
 
 def _unread_offsets(total_bytes: int, batch: bytes, rng: random.Random) -> Iterator[tuple[int, bool]]:

@@ -15,11 +15,11 @@ from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, C
 
 from bench import rawclient, servers
 from bench.measure import MIB, Sample, interleaved, timed
-from bench.rows import T0_MS, Row, Run
+from bench.rows import T0_MS, RunOptions, ThroughputResult
 from bench.servers import Server
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import TopicPartition
-from tierd.cli.client import ask
+from tierd.cli.client import send_request
 from tierd.storage.batch import encode_batch
 from tierd.storage.checkpoints import parse_checkpoint
 from tierd.storage.names import CLEANER_CHECKPOINT, Suffix, partition_directory
@@ -32,12 +32,12 @@ _KEY_BYTES = 12
 _POLL_S, _TIMEOUT_S = 0.02, 600.0
 
 
-def compaction(run: Run, record_bytes: int) -> Row:
+def compaction(run: RunOptions, record_bytes: int) -> ThroughputResult:
     """Compact a quarter of the usual data size. Each key occurs about four times, in random order.
 
     Key and value together have *record_bytes* bytes and are not compressed.
     """
-    directory, total_bytes = run.place / f"compaction-{record_bytes}", run.total_bytes // 4
+    directory, total_bytes = run.directory / f"compaction-{record_bytes}", run.total_bytes // 4
     batches = list(_batches(total_bytes, record_bytes))
     directory.mkdir()
     with ExitStack() as stack:
@@ -48,9 +48,9 @@ def compaction(run: Run, record_bytes: int) -> Row:
             targets += [] if kafka is None else [kafka]
         runs = {server.name: _round(server, batches) for server in targets}
         name = f"compaction, {record_bytes} B records"
-        samples = interleaved(runs, run.rounds, lambda text: run.said(f"{name}, {text}"))
+        samples = interleaved(runs, run.rounds, lambda text: run.report(f"{name}, {text}"))
         memory = {server.name: _with_worker(server).private_mib() for server in targets}
-    return Row(name=name, bare=None, samples=samples, private_mib=memory)
+    return ThroughputResult(name=name, bare=None, samples=samples, private_mib=memory)
 
 
 _KAFKA_SETTINGS = {
@@ -106,7 +106,7 @@ def _cleaned_to(server: Server) -> int | None:
             return parse_checkpoint(path.read_bytes(), str(path)).get(_TP)
         except (FileNotFoundError, CorruptFile):
             return None
-    document = ask(Path(f"{server.data}.tierd") / "control.sock", "status").result
+    document = send_request(Path(f"{server.data}.tierd") / "control.sock", "status").result
     row = next(row for row in document["partitions"] if row["topic"] == _TP.topic)
     cleaned_to: int | None = row["compaction"]["cleaned_to"]
     return cleaned_to

@@ -10,7 +10,7 @@ from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.crc import crc32c
 from tierd.remote.indexes import IndexFiles, join_indexes
 from tierd.remote.s3 import S3Options, S3Store
-from tierd.storage.batch import patch
+from tierd.storage.batch import assign_offset_and_epoch
 from tierd.storage.index import IndexEntry, encode_index
 from tierd.tiering.segments import RemoteSegment
 
@@ -18,7 +18,7 @@ PART = PartitionId(Uuid(bytes(16)), 0)
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class RelayConfig:
     """The parameters that the relay's child processes need."""
 
     kind: str
@@ -51,10 +51,10 @@ class Plan:
         return self.segment_bytes // self.batch_bytes * self.batch_count
 
 
-class Rows:
+class UniformSegments:
     """A SegmentSource of equal-sized segments."""
 
-    def __init__(self, plan: Plan, store: S3Store) -> None:
+    def __init__(self, plan: RelayConfig, store: S3Store) -> None:
         self._offsets_per_segment = plan.per_segment()
         self._rows = [_row(plan, store, number) for number in range(plan.segments)]
 
@@ -69,7 +69,7 @@ class Rows:
         return [row for row in self._rows if row.base < stop and start < row.next_base]
 
 
-def _row(plan: Plan, store: S3Store, number: int) -> RemoteSegment:
+def _row(plan: RelayConfig, store: S3Store, number: int) -> RemoteSegment:
     files = index_files(plan)
     raw, layout = join_indexes(files)
     base = number * plan.per_segment()
@@ -82,21 +82,21 @@ def _row(plan: Plan, store: S3Store, number: int) -> RemoteSegment:
     )  # fmt: skip
 
 
-def index_files(plan: Plan) -> IndexFiles:
+def index_files(plan: RelayConfig) -> IndexFiles:
     """Return indexes with an entry for each batch except the first, as a 4 KiB interval produces for large batches."""
     count = plan.segment_bytes // plan.batch_bytes
     entries = [IndexEntry((n + 1) * plan.batch_count - 1, n * plan.batch_bytes) for n in range(1, count)]
     return IndexFiles(offset=encode_index(entries, 0), timestamp=b"", producer_snapshot=b"", leader_epoch=b"")
 
 
-def fill(plan: Plan, batch: bytes) -> None:
+def upload_segments(plan: RelayConfig, batch: bytes) -> None:
     """Upload the segments."""
     store = plan.store()
     indexes, _ = join_indexes(index_files(plan))
     for number in range(plan.segments):
         log = bytearray(batch * (plan.segment_bytes // plan.batch_bytes))
         for n in range(plan.segment_bytes // plan.batch_bytes):
-            patch(log, n * plan.batch_bytes, number * plan.per_segment() + n * plan.batch_count, 0)
+            assign_offset_and_epoch(log, n * plan.batch_bytes, number * plan.per_segment() + n * plan.batch_count, 0)
         upload = store.begin_upload(plan.key(number) + ".log")
         for part in range(0, len(log), 16 * MIB):
             data = bytes(log[part : part + 16 * MIB])

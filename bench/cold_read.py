@@ -17,7 +17,7 @@ from pathlib import Path
 
 import click
 
-from bench.cold_data import Plan, fill
+from bench.cold_data import RelayConfig, upload_segments
 from bench.measure import GIB, MIB, Sample, interleaved, private_mib, spread
 from bench.relay import Relay, relay
 from kit import weed
@@ -38,7 +38,7 @@ def batch_of(size_bytes: int) -> bytes:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Work:
+class ColdReadOptions:
     """The parameters of one measurement."""
 
     total_bytes: int
@@ -49,9 +49,9 @@ class Work:
     range_bytes: int = ReaderOptions().range_bytes
     cache_bytes: int = ReaderOptions().cache_bytes
 
-    def plan(self, server: weed.Weed, batch: bytes) -> Plan:
+    def plan(self, server: weed.Weed, batch: bytes) -> RelayConfig:
         """Return the relay configuration for the baseline."""
-        return Plan(
+        return RelayConfig(
             kind="bare",
             endpoint=server.endpoint,
             bucket=server.bucket("cold"),
@@ -65,13 +65,13 @@ class Work:
         )
 
 
-def cold_reads(work: Work, directory: Path) -> tuple[dict[str, list[Sample]], dict[str, float]]:
+def cold_reads(work: ColdReadOptions, directory: Path) -> tuple[dict[str, list[Sample]], dict[str, float]]:
     """Fill a new SeaweedFS and read it through each relay in turn. Return the samples and each process's memory."""
     batch = batch_of(work.batch_bytes)
     buffer = memoryview(bytearray(work.fetch_bytes + 16 * MIB))
     with weed.running() as server, ExitStack() as stack:
         bare = work.plan(server, batch)
-        fill(bare, batch)
+        upload_segments(bare, batch)
         plans = {
             "bare": replace(bare, place=str(directory / "bare")),
             "tierd": replace(
@@ -113,7 +113,7 @@ def main(
     cache_mib: int,
 ) -> None:
     """Print MB/s and CPU s/GiB as median (low-high), and the ratio of the medians."""
-    work = Work(
+    work = ColdReadOptions(
         total_bytes=mib * MIB,
         rounds=rounds,
         fetch_bytes=fetch_mib * MIB,

@@ -34,7 +34,7 @@ _READ_BYTES: Final = 1 << 16
 
 
 @dataclass(frozen=True, slots=True)
-class Taken:
+class LoadResult:
     """The result of one client run. `ms` maps percentiles to latencies."""
 
     answers: int
@@ -52,7 +52,9 @@ def request(kind: str, topic: str, batch: bytes) -> bytes:
     return rawclient.fetch_frame(topic, 0, RECORD_BYTES, 0)
 
 
-def ask(address: str, kind: str, topic: str, batch: bytes, count: int, seconds: float, ca: str | None) -> Taken:
+def generate_load(
+    address: str, kind: str, topic: str, batch: bytes, count: int, seconds: float, ca: str | None
+) -> LoadResult:
     """Raise RuntimeError if a response has an error code."""
     raw = request(kind, topic, batch)
     error_at = None if kind.startswith("bare") else _error_at(kind, topic)
@@ -88,7 +90,7 @@ def ask(address: str, kind: str, topic: str, batch: bytes, count: int, seconds: 
         sock.close()
     ordered = sorted(latencies)
     percentiles = {f"{p:g}": 1000 * ordered[min(len(ordered) - 1, int(len(ordered) * p / 100))] for p in PERCENTILES}
-    return Taken(len(latencies), wall_s, percentiles)
+    return LoadResult(len(latencies), wall_s, percentiles)
 
 
 def _error_at(kind: str, topic: str) -> int:
@@ -162,7 +164,7 @@ def main(words: list[str]) -> None:
         return
     address, kind, topic, count, seconds, *ca = words[1:]
     batch = sys.stdin.buffer.read()
-    result = ask(address, kind, topic, batch, int(count), float(seconds), ca[0] if ca else None)
+    result = generate_load(address, kind, topic, batch, int(count), float(seconds), ca[0] if ca else None)
     print(json.dumps({"answers": result.answers, "wall_s": result.wall_s, "ms": result.ms}))
 
 

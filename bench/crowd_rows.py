@@ -15,9 +15,9 @@ from confluent_kafka.admin import AdminClient
 from confluent_kafka.cimpl import NewTopic
 
 from bench import crowd, servers
-from bench.crowd import Taken
+from bench.crowd import LoadResult
 from bench.measure import cpu_seconds
-from bench.rows import Run, batch_of
+from bench.rows import RunOptions, batch_of
 from bench.servers import Server
 from kit.certificates import Authority, Signed
 
@@ -31,16 +31,16 @@ _ATTEMPTS: Final = 100
 
 
 @dataclass(frozen=True, slots=True)
-class Crowd:
+class ConnectionsResult:
     """The results for one request type and connection count: each server's runs, with CPU microseconds per request."""
 
     name: str
     connections: int
-    taken: Mapping[str, Sequence[tuple[Taken, float]]]
+    taken: Mapping[str, Sequence[tuple[LoadResult, float]]]
 
 
 @dataclass(frozen=True, slots=True)
-class Tls:
+class TlsFiles:
     """The CA certificate, the server's certificate and key, and a PEM file that combines the latter two."""
 
     ca: str
@@ -60,13 +60,13 @@ class Tls:
         return {"listener.security.protocol.map": "CONTROLLER:PLAINTEXT,PLAINTEXT:SSL", **pem, **places}
 
 
-def crowds(run: Run, kind: str, *, tls: bool = False) -> list[Crowd]:
+def measure_connections(run: RunOptions, kind: str, *, tls: bool = False) -> list[ConnectionsResult]:
     """Measure the baseline server, tierd and, if available, Kafka in turn, at every connection count."""
-    directory = run.place / f"crowd-{kind}{'-tls' * tls}"
+    directory = run.directory / f"crowd-{kind}{'-tls' * tls}"
     directory.mkdir()
     secure = _certificates(directory) if tls else None
     with ExitStack() as stack:
-        targets = [stack.enter_context(bare(directory / "bare", secure))]
+        targets = [stack.enter_context(baseline_server(directory / "bare", secure))]
         targets.append(
             stack.enter_context(servers.tierd(directory / "tierd", None, *(secure.tierd_settings if secure else ())))
         )
@@ -79,16 +79,16 @@ def crowds(run: Run, kind: str, *, tls: bool = False) -> list[Crowd]:
         return [_measure(run, targets, work, count) for count in CONNECTIONS]
 
 
-def _certificates(place: Path) -> Tls:
+def _certificates(place: Path) -> TlsFiles:
     authority = Authority(place / "tls")
     server_cert = authority.sign("bench")
     joined = place / "tls" / "joined.pem"
     joined.write_bytes(server_cert.key.read_bytes() + server_cert.certificate.read_bytes())
-    return Tls(str(authority.file), server_cert, str(joined))
+    return TlsFiles(str(authority.file), server_cert, str(joined))
 
 
 @contextmanager
-def bare(path: Path, secure: Tls | None) -> Iterator[Server]:
+def baseline_server(path: Path, secure: TlsFiles | None) -> Iterator[Server]:
     files = [] if secure is None else [str(secure.server_cert.certificate), str(secure.server_cert.key)]
     command = [sys.executable, "-m", "bench.crowd", "serve", str(path), *files]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
@@ -105,7 +105,7 @@ class _Workload:
 
     kind: str
     batch: bytes
-    secure: Tls | None
+    secure: TlsFiles | None
 
     def prepare(self, server: Server) -> None:
         """Create and fill the topic, then warm up. A new topic may briefly return NOT_LEADER_OR_FOLLOWER."""
@@ -123,7 +123,9 @@ class _Workload:
                 return
         raise RuntimeError(f"{server.name} does not accept records")
 
-    def send_requests(self, server: Server, count: int, *, kind: str | None = None, seconds: float = SECONDS) -> Taken:
+    def send_requests(
+        self, server: Server, count: int, *, kind: str | None = None, seconds: float = SECONDS
+    ) -> LoadResult:
         request_kind = kind or (f"bare-{self.kind}" if server.name == BARE else self.kind)
         words = [
             server.address,
@@ -135,25 +137,25 @@ class _Workload:
         ]
         command = [sys.executable, "-m", "bench.crowd", "ask", *words]
         done = subprocess.run(command, input=self.batch, stdout=subprocess.PIPE, timeout=120, check=True)
-        return Taken(**json.loads(done.stdout))
+        return LoadResult(**json.loads(done.stdout))
 
 
-def _measure(run: Run, targets: Sequence[Server], work: _Workload, count: int) -> Crowd:
+def _measure(run: RunOptions, targets: Sequence[Server], work: _Workload, count: int) -> ConnectionsResult:
     name = f"{work.kind} of 1 KiB{', TLS' if work.secure else ''}"
-    taken: dict[str, list[tuple[Taken, float]]] = {server.name: [] for server in targets}
+    taken: dict[str, list[tuple[LoadResult, float]]] = {server.name: [] for server in targets}
     for number in range(run.rounds + 1):
         for server in targets:
             before = sum(map(cpu_seconds, server.pids.values()))
             result = work.send_requests(server, count)
             spent_us = 1e6 * (sum(map(cpu_seconds, server.pids.values())) - before) / result.answers
             summary = f"{result.per_s:.0f}/s, p99 {result.ms['99']:.1f} ms"
-            run.said(f"{name}, {count} connections, round {number} of {run.rounds}: {server.name} {summary}")
+            run.report(f"{name}, {count} connections, round {number} of {run.rounds}: {server.name} {summary}")
             if number:
                 taken[server.name].append((result, spent_us))
-    return Crowd(name, count, taken)
+    return ConnectionsResult(name, count, taken)
 
 
-def lines(row: Crowd) -> list[dict[str, Any]]:
+def summarize(row: ConnectionsResult) -> list[dict[str, Any]]:
     """Return one dict per server, with the medians of its runs."""
     out: list[dict[str, Any]] = []
     for name, runs in row.taken.items():

@@ -18,7 +18,7 @@ def cpu_seconds(pid: int) -> float:
     return time.clock_gettime((~pid << 3) | _CPU_CLOCK)
 
 
-class Others:
+class BackgroundLoad:
     """The CPU share of unrelated processes since construction. Call `percent` after all children have exited."""
 
     def __init__(self) -> None:

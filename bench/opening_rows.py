@@ -15,7 +15,7 @@ from typing import Protocol
 
 from bench import rawclient, servers
 from bench.measure import MIB, Sample, cpu_seconds, interleaved, private_mib
-from bench.rows import T0_MS, Row, Run, batch_of
+from bench.rows import T0_MS, RunOptions, ThroughputResult, batch_of
 from kit import kafka as kafka_kit
 from kit.daemon import Daemon
 from tierd.base.clock import SystemClock
@@ -52,7 +52,7 @@ class _RestartableServer(Protocol):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Starts:
+class StartupResult:
     """Times until the server is ready. `moved_bytes` of a sample counts the bytes read with system calls."""
 
     name: str
@@ -60,9 +60,9 @@ class Starts:
     private_mib: Mapping[str, Mapping[str, float]]
 
 
-def recovery(run: Run) -> Row:
+def recovery(run: RunOptions) -> ThroughputResult:
     """Recover the whole log. The wall time is what each server logs for loading; the CPU time covers all startup."""
-    directory = run.place / "recovery"
+    directory = run.directory / "recovery"
     with servers.tierd(directory) as filled:
         filled.create(TP.topic)
         rawclient.produce(filled.address, TP.topic, batch_of(BATCH_BYTES), run.total_bytes)
@@ -87,16 +87,16 @@ def recovery(run: Run) -> Row:
 
     with ExitStack() as stack:
         runs = {}
-        kafka = _kafka(stack, run, run.place / "recovery-kafka", directory / "data")
+        kafka = _kafka(stack, run, run.directory / "recovery-kafka", directory / "data")
         if kafka is not None:
             runs[servers.KAFKA] = runs_of(servers.KAFKA, "kafka", kafka, _KAFKA_LOAD_TIME)
         runs = {"tierd": runs_of("tierd", "broker", _tierd(stack, directory / "data"), _TIERD_LOAD_TIME), **runs}
-        samples = interleaved(runs, run.rounds, lambda text: run.said(f"recovery, {text}"))
+        samples = interleaved(runs, run.rounds, lambda text: run.report(f"recovery, {text}"))
     cache = "cold" if run.cold else "warm"
-    return Row(name=f"recovery, 16 KiB batches, {cache}", bare=None, samples=samples, private_mib=memory)
+    return ThroughputResult(name=f"recovery, 16 KiB batches, {cache}", bare=None, samples=samples, private_mib=memory)
 
 
-def many_segments(run: Run) -> Starts:
+def many_segments(run: RunOptions) -> StartupResult:
     """Start with the recovery point at the active segment, so that closed segments need not be read.
 
     A start with a single closed segment is measured for comparison.
@@ -119,16 +119,16 @@ def many_segments(run: Run) -> Starts:
     with ExitStack() as stack:
         runs: dict[str, Callable[[], Sample]] = {}
         for count in (run.segments, 1):
-            directory = run.place / f"segments-{count}"
-            run.said(f"writing {count:,} segments")
+            directory = run.directory / f"segments-{count}"
+            run.report(f"writing {count:,} segments")
             write_segments(directory / "data", count)
             kafka = _kafka(stack, run, directory / "kafka", directory / "data")
             suffix = "" if count == run.segments else ", 1 closed segment"
             runs[f"tierd{suffix}"] = runs_of(f"tierd{suffix}", "broker", _tierd(stack, directory / "data"))
             if kafka is not None:
                 runs[servers.KAFKA + suffix] = runs_of(servers.KAFKA + suffix, "kafka", kafka)
-        samples = interleaved(runs, run.rounds, lambda text: run.said(f"start, {text}"), _describe)
-    return Starts(name=f"start, {run.segments:,} closed segments", samples=samples, private_mib=memory)
+        samples = interleaved(runs, run.rounds, lambda text: run.report(f"start, {text}"), _describe)
+    return StartupResult(name=f"start, {run.segments:,} closed segments", samples=samples, private_mib=memory)
 
 
 def _describe(sample: Sample) -> str:
@@ -141,7 +141,7 @@ def _tierd(stack: ExitStack, data: Path) -> Daemon:
     return daemon
 
 
-def _kafka(stack: ExitStack, run: Run, home: Path, source: Path) -> kafka_kit.Kafka | None:
+def _kafka(stack: ExitStack, run: RunOptions, home: Path, source: Path) -> kafka_kit.Kafka | None:
     if not run.with_kafka or not servers.has_kafka():
         return None
     kafka = kafka_kit.Kafka(home, {}, (*servers.KAFKA_JVM, *kafka_kit.LOADING))

@@ -23,7 +23,7 @@ from pathlib import Path
 
 import click
 
-from bench.cold_data import PART, Plan, Rows
+from bench.cold_data import PART, RelayConfig, UniformSegments
 from bench.measure import Sample, timed
 from tierd.base.clock import SystemClock
 from tierd.tiering.reader import ReaderOptions, RemoteReader
@@ -35,10 +35,10 @@ _SPANS = struct.Struct(">qq")
 _MAX_SPANS = 64
 
 
-class BareSource:
+class BaselineSource:
     """Downloads fixed ranges in order, *in_flight* at a time, each into an unlinked temporary file."""
 
-    def __init__(self, plan: Plan) -> None:
+    def __init__(self, plan: RelayConfig) -> None:
         self._plan = plan
         self._store = plan.store()
         self._threads = ThreadPoolExecutor(plan.in_flight)
@@ -82,10 +82,10 @@ class BareSource:
 class TierdSource:
     """Serves the same protocol with RemoteReader. Each result is released when the next request arrives."""
 
-    def __init__(self, plan: Plan) -> None:
+    def __init__(self, plan: RelayConfig) -> None:
         self._plan = plan
         self._store = plan.store()
-        self._rows = Rows(plan, self._store)
+        self._rows = UniformSegments(plan, self._store)
         self._runs = 0
         self._options = replace(
             ReaderOptions(), range_bytes=plan.range_bytes, read_ahead=plan.in_flight, cache_bytes=plan.cache_bytes
@@ -198,7 +198,7 @@ def receive(sock: socket.socket, into: memoryview) -> None:
 
 
 @contextmanager
-def relay(plan: Plan) -> Iterator[Relay]:
+def relay(plan: RelayConfig) -> Iterator[Relay]:
     Path(plan.place).mkdir(parents=True)
     command = [sys.executable, "-m", "bench.relay", "broker", json.dumps(asdict(plan))]
     env = {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
@@ -225,9 +225,9 @@ def broker(plan_text: str) -> None:
 @click.argument("plan_text")
 @click.argument("fd", type=int)
 def source(plan_text: str, fd: int) -> None:
-    plan = Plan(**json.loads(plan_text))
+    plan = RelayConfig(**json.loads(plan_text))
     with socket.socket(fileno=fd) as sock:
-        (BareSource(plan) if plan.kind == "bare" else TierdSource(plan)).serve(sock)
+        (BaselineSource(plan) if plan.kind == "bare" else TierdSource(plan)).serve(sock)
 
 
 if __name__ == "__main__":

@@ -11,7 +11,7 @@ from tempfile import TemporaryDirectory
 from confluent_kafka import Producer
 
 from bench import rawclient
-from bench.bare import Bare
+from bench.bare import BaselineServer
 from bench.measure import GIB, MIB, Sample, interleaved, timed
 from bench.servers import Server
 from tierd.storage.batch import encode_batch
@@ -25,7 +25,7 @@ EVENT_LOOP = "bare event loop"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Row:
+class ThroughputResult:
     """The throughput samples of one benchmark, by server."""
 
     name: str
@@ -37,14 +37,14 @@ class Row:
 
 
 @dataclass(frozen=True, slots=True)
-class Run:
+class RunOptions:
     """The options that apply to every benchmark."""
 
-    place: Path
+    directory: Path
     total_bytes: int
     """Bytes transferred per server and round."""
     rounds: int
-    said: Callable[[str], None]
+    report: Callable[[str], None]
     with_kafka: bool = True
     cold: bool = False
     """Whether recovery reads from disk instead of the page cache."""
@@ -69,15 +69,15 @@ def warm_up(server: Server) -> None:
     server.drop("warm-up")
 
 
-def produce(servers: list[Server], run: Run, batch_bytes: int) -> Row:
+def produce(servers: list[Server], run: RunOptions, batch_bytes: int) -> ThroughputResult:
     """Produce with acks=all and five requests in flight, compared with the receive-and-append baselines."""
     batch = batch_of(batch_bytes)
     with ExitStack() as stack:
-        directory = Path(stack.enter_context(TemporaryDirectory(dir=run.place)))
+        directory = Path(stack.enter_context(TemporaryDirectory(dir=run.directory)))
         runs: dict[str, Callable[[], Sample]] = {}
         for name, kind in ((BARE, "append"), (CHECKED, "checked-append")):
-            bare = Bare(kind, directory / kind)
-            stack.callback(bare.end)
+            bare = BaselineServer(kind, directory / kind)
+            stack.callback(bare.close)
             runs[name] = partial(timed, partial(bare.append, batch, run.total_bytes), {"bare": bare.pid})
         for server in servers:
             topic = _topic(stack, server, f"produce-{batch_bytes}")
@@ -94,7 +94,7 @@ def _with_prefaulted_memory(run: Callable[[], Sample], size_bytes: int) -> Sampl
     return run()
 
 
-def produce_librdkafka(servers: list[Server], run: Run, batch_bytes: int) -> Row:
+def produce_librdkafka(servers: list[Server], run: RunOptions, batch_bytes: int) -> ThroughputResult:
     """Produce with idempotent librdkafka. The client is the bottleneck, so this shows what its users get."""
     with ExitStack() as stack:
         runs = {}
@@ -136,16 +136,16 @@ def _librdkafka(address: str, topic: str, batch_bytes: int, total_bytes: int) ->
     return count * RECORD_BYTES
 
 
-def local_fetch(servers: list[Server], run: Run, fetch_bytes: int) -> Row:
+def local_fetch(servers: list[Server], run: RunOptions, fetch_bytes: int) -> ThroughputResult:
     """Fetch sequentially from the page cache, compared with sendfile baselines with and without an event loop."""
     batch = batch_of(64 * 1024)
-    data = run.place / f"send-{fetch_bytes}"
+    data = run.directory / f"send-{fetch_bytes}"
     size = _append_all(data, batch, run.total_bytes + 2 * fetch_bytes)
     with ExitStack() as stack:
         runs: dict[str, Callable[[], Sample]] = {}
         for name, kind in ((BARE, "send"), (EVENT_LOOP, "async-send")):
-            bare = Bare(kind, data)
-            stack.callback(bare.end)
+            bare = BaselineServer(kind, data)
+            stack.callback(bare.close)
             read = partial(bare.read, size, fetch_bytes - fetch_bytes % len(batch), run.total_bytes)
             runs[name] = partial(timed, read, {"bare": bare.pid})
         for server in servers:
@@ -180,6 +180,10 @@ def _run(server: Server, work: Callable[[str, str], int], topic: str) -> Callabl
     return lambda: timed(lambda: work(server.address, topic), server.pids)
 
 
-def _row(name: str, bare: str | None, servers: list[Server], runs: Mapping[str, Callable[[], Sample]], run: Run) -> Row:
-    samples = interleaved(runs, run.rounds, lambda text: run.said(f"{name}, {text}"))
-    return Row(name=name, bare=bare, samples=samples, private_mib={s.name: s.private_mib() for s in servers})
+def _row(
+    name: str, bare: str | None, servers: list[Server], runs: Mapping[str, Callable[[], Sample]], run: RunOptions
+) -> ThroughputResult:
+    samples = interleaved(runs, run.rounds, lambda text: run.report(f"{name}, {text}"))
+    return ThroughputResult(
+        name=name, bare=bare, samples=samples, private_mib={s.name: s.private_mib() for s in servers}
+    )

@@ -35,7 +35,7 @@ from tierd.tiering.lifecycle import CopyState
 from tierd.tiering.options import OpenRequest, TiererOptions
 from tierd.tiering.rows import NO_LAYOUT, CatalogSegment
 from tierd.tiering.segments import RemoteSegment
-from tierd.tiering.tierer import Tierer
+from tierd.tiering.tierer import OwnTierer
 
 RECORDS = 1_000
 """Records per segment."""
@@ -126,23 +126,23 @@ class _ScaleBenchmark:
         tierer = self._tierer()
         request = self._request({part: self._view(part, n) for n, part in enumerate(self._parts)})
         await self._measured("start: claim the bucket and load each partition", lambda: tierer.open(request))
-        await self._measured(f"{LOOKUPS:,} look-ups of an offset", lambda: self._look_up(tierer.state.catalog))
+        await self._measured(f"{LOOKUPS:,} look-ups of an offset", lambda: self._look_up(tierer.context.catalog))
         await self._measured("retention pass, with the daily check of each segment", tierer.retention.tick)
         await self._measured("retention pass", tierer.retention.tick)
         await self._measured("status", tierer.status)
         parts = self._parts[:HEADS]
-        await self._measured(f"{HEADS} heads written the first time", lambda: tierer.publisher.heads(parts))
-        await self._measured(f"{HEADS} heads written again", lambda: tierer.publisher.heads(parts))
+        await self._measured(f"{HEADS} heads written the first time", lambda: tierer.publisher.write_heads(parts))
+        await self._measured(f"{HEADS} heads written again", lambda: tierer.publisher.write_heads(parts))
         await self._measured("all other heads, as after each startup", tierer.publisher.tick)
         tierer.schedule()
         await self._measured(f"{idle_s} s idle", lambda: asyncio.sleep(idle_s))
         await tierer.close()
         return self._rows
 
-    def _tierer(self) -> Tierer:
-        options = TiererOptions(remote=REMOTE, state_dir=self._folder, silence_ms=_BUCKET_TIMEOUT_MS)
+    def _tierer(self) -> OwnTierer:
+        options = TiererOptions(remote=REMOTE, state_dir=self._folder, startup_timeout_ms=_BUCKET_TIMEOUT_MS)
         bucket = Bucket(self._store, KEYS, "memory:", NO_KEYS)
-        return Tierer(options, SystemClock(), bucket, Catalog.open(self._folder / CATALOG), FolderTier())
+        return OwnTierer(options, SystemClock(), bucket, Catalog.open(self._folder / CATALOG), FolderTier())
 
     def _request(self, views: Mapping[PartitionId, PartitionView]) -> OpenRequest:
         return OpenRequest(
@@ -153,7 +153,7 @@ class _ScaleBenchmark:
         catalog = Catalog.open(self._folder / CATALOG)
         rows = (row for n, part in enumerate(self._parts) for row in self._segments(part, n))
         while chunk := list(islice(rows, _ROWS_PER_COMMIT)):
-            catalog.finished(*chunk)
+            catalog.mark_copy_finished(*chunk)
         catalog.close()
 
     def _segments(self, part: PartitionId, number: int) -> Iterator[CatalogSegment]:

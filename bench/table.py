@@ -5,16 +5,16 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from bench import crowd_rows
-from bench.bucket_rows import Waits
+from bench.bucket_rows import LatencyResult
 from bench.crowd import PERCENTILES
-from bench.crowd_rows import Crowd
+from bench.crowd_rows import ConnectionsResult
 from bench.measure import GIB, MIB, Sample, spread
-from bench.opening_rows import Starts
-from bench.rows import Row
+from bench.opening_rows import StartupResult
+from bench.rows import ThroughputResult
 from bench.servers import KAFKA
 
 
-def throughput(row: Row) -> list[dict[str, Any]]:
+def summarize_throughput(row: ThroughputResult) -> list[dict[str, Any]]:
     """Return one dict per server. mb_per_s and cpu_s_per_gib are [low, median, high]; ratios compare medians."""
     medians = {name: spread(s.mb_per_s for s in samples).median for name, samples in row.samples.items()}
     out = []
@@ -49,7 +49,7 @@ def _requests(samples: Sequence[Sample]) -> float | None:
     return spread(counted).median if counted else None
 
 
-def waits(row: Waits) -> list[dict[str, Any]]:
+def summarize_latency(row: LatencyResult) -> list[dict[str, Any]]:
     """Return one dict per server, with p50 and p99 in ms and the ratio of its p50 to the baseline's."""
     medians = {name: percentile(times, 0.5) for name, times in row.ms.items()}
     return [
@@ -65,7 +65,7 @@ def waits(row: Waits) -> list[dict[str, Any]]:
     ]
 
 
-def starts(row: Starts) -> list[dict[str, Any]]:
+def summarize_startup(row: StartupResult) -> list[dict[str, Any]]:
     """Return one dict per server. Seconds until ready and CPU seconds are [low, median, high]."""
     out = []
     for name, samples in row.samples.items():
@@ -88,15 +88,29 @@ def percentile(times: Sequence[float], share: float) -> float:
     return ordered[min(len(ordered) - 1, int(share * len(ordered)))]
 
 
-AnyRow = Row | Waits | Starts | Crowd
+Result = ThroughputResult | LatencyResult | StartupResult | ConnectionsResult
 
 
-def markdown(rows: Sequence[AnyRow]) -> str:
+def markdown(rows: Sequence[Result]) -> str:
     """Return one table for each type of result: throughput, latency, startup and many connections."""
-    throughputs = [_throughput_cells(line) for row in rows if isinstance(row, Row) for line in throughput(row)]
-    latencies = [_latency_cells(line) for row in rows if isinstance(row, Waits) for line in waits(row)]
-    startups = [_startup_cells(line) for row in rows if isinstance(row, Starts) for line in starts(row)]
-    connections = [_connections_cells(line) for row in rows if isinstance(row, Crowd) for line in crowd_rows.lines(row)]
+    throughputs = [
+        _throughput_cells(line)
+        for row in rows
+        if isinstance(row, ThroughputResult)
+        for line in summarize_throughput(row)
+    ]
+    latencies = [
+        _latency_cells(line) for row in rows if isinstance(row, LatencyResult) for line in summarize_latency(row)
+    ]
+    startups = [
+        _startup_cells(line) for row in rows if isinstance(row, StartupResult) for line in summarize_startup(row)
+    ]
+    connections = [
+        _connections_cells(line)
+        for row in rows
+        if isinstance(row, ConnectionsResult)
+        for line in crowd_rows.summarize(row)
+    ]
     tables = (
         (_THROUGHPUT_HEADER, throughputs),
         (_LATENCY_HEADER, latencies),
@@ -177,17 +191,17 @@ def _processes(values: Mapping[str, float], digits: int) -> str:
     return ", ".join(f"{name} {value:.{digits}f}" for name, value in values.items())
 
 
-def as_json(rows: Sequence[AnyRow], machine: str) -> str:
+def as_json(rows: Sequence[Result], machine: str) -> str:
     return json.dumps({"machine": machine, "rows": [line for row in rows for line in _lines(row)]}, indent=1)
 
 
-def _lines(row: AnyRow) -> list[dict[str, Any]]:
+def _lines(row: Result) -> list[dict[str, Any]]:
     match row:
-        case Row():
-            return throughput(row)
-        case Waits():
-            return waits(row)
-        case Starts():
-            return starts(row)
-        case Crowd():
-            return crowd_rows.lines(row)
+        case ThroughputResult():
+            return summarize_throughput(row)
+        case LatencyResult():
+            return summarize_latency(row)
+        case StartupResult():
+            return summarize_startup(row)
+        case ConnectionsResult():
+            return crowd_rows.summarize(row)

@@ -5,8 +5,8 @@ from pathlib import Path
 from typing import Annotated
 
 from tierd.base.session import Principal
-from tierd.config.kinds import Number, Switch
-from tierd.config.places import Place
+from tierd.config.kinds import Boolean, Number
+from tierd.config.places import FilePath
 from tierd.config.section import Section, Setting
 
 
@@ -27,12 +27,12 @@ class Principals:
         return ";".join(map(str, value)) if isinstance(value, tuple) else str(value)
 
 
-class Access(Section):
+class AccessSettings(Section):
     authorizer: Annotated[
         bool,
         Setting(
             "authorizer.enable",
-            Switch(),
+            Boolean(),
             "Enforce ACLs (see kafka-acls). If false, every client may perform every operation.",
         ),
     ] = False
@@ -42,7 +42,9 @@ class Access(Section):
     ] = ()
     allow_without_acl: Annotated[
         bool,
-        Setting("allow.everyone.if.no.acl.found", Switch(), "Allow all clients to access a resource that has no ACLs."),
+        Setting(
+            "allow.everyone.if.no.acl.found", Boolean(), "Allow all clients to access a resource that has no ACLs."
+        ),
     ] = False
     quota_windows: Annotated[
         int, Setting("quota.window.num", Number(1, 1000), "Number of windows over which client quotas are measured.")
@@ -54,11 +56,11 @@ class Access(Section):
         Path | None,
         Setting(
             "tierd.audit.file",
-            Place(),
+            FilePath(),
             "File for the JSON audit log of administrative operations and denied requests. Reopened after log "
             "rotation.",
         ),
     ] = None
     audit_log: Annotated[
-        bool, Setting("tierd.audit.log", Switch(), "Write audit events to the daemon's log on stderr.")
+        bool, Setting("tierd.audit.log", Boolean(), "Write audit events to the daemon's log on stderr.")
     ] = False

@@ -7,7 +7,7 @@ import ipaddress
 from collections.abc import Sequence
 from pathlib import Path
 
-from tierd.config.draft import Draft
+from tierd.config.draft import SettingsDraft
 from tierd.config.listeners import Endpoint
 from tierd.config.places import LOOPBACK, Address, Addresses, HostPort
 
@@ -15,7 +15,7 @@ FALLBACK_ADDRESS = HostPort(LOOPBACK, 9192, is_fallback=True)
 _HOSTS_FILE = Path("/etc/hosts")
 
 
-def avoid_broker_addresses(draft: Draft, broker_listeners: Sequence[HostPort]) -> None:
+def avoid_broker_addresses(draft: SettingsDraft, broker_listeners: Sequence[HostPort]) -> None:
     """Move the default listener if it collides with the broker, and report configured addresses that do."""
     try:
         bootstrap = Addresses().read(draft.daemon.get("watch.bootstrap", ()))

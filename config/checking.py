@@ -4,7 +4,7 @@ import re
 from dataclasses import dataclass
 from typing import Annotated, Final
 
-from tierd.config.kinds import BYTES, MILLIS, Number, Switch
+from tierd.config.kinds import BYTES, MILLIS, Boolean, Number
 from tierd.config.section import Section, Setting
 from tierd.config.topic import DAY_MS
 
@@ -25,7 +25,7 @@ class DayWindow:
         return max((self.end - self.begin) * _MINUTE_MS % DAY_MS - since_ms, 0)
 
 
-def window_of(text: str) -> DayWindow:
+def parse_window(text: str) -> DayWindow:
     """Parse `HH:MM-HH:MM`. Raise ValueError."""
     match = _WINDOW.fullmatch(text)
     if match is None:
@@ -48,14 +48,14 @@ class Window:
     def read(self, raw: object) -> str | None:
         if raw == "none":
             return None
-        window_of(str(raw))
+        parse_window(str(raw))
         return str(raw)
 
     def show(self, value: str | None) -> str:
         return "none" if value is None else value
 
 
-class Checking(Section):
+class VerifySchedule(Section):
     """Settings for running the checks of `tierd verify` on a schedule."""
 
     window: Annotated[
@@ -72,7 +72,7 @@ class Checking(Section):
         Setting("remote.verify.interval.ms", Number(0, unit=MILLIS), "Time from a completed verification to the next."),
     ] = 7 * DAY_MS
     deep: Annotated[
-        bool, Setting("remote.verify.deep", Switch(), "Download and check every byte, like `tierd verify --deep`.")
+        bool, Setting("remote.verify.deep", Boolean(), "Download and check every byte, like `tierd verify --deep`.")
     ] = False
     sample_percent: Annotated[
         int,

@@ -8,25 +8,25 @@ from tierd.config.encryption import Encryption
 from tierd.config.listeners import Endpoint, Tls
 from tierd.config.model import Settings
 from tierd.config.principal_rules import parse_rules
-from tierd.config.problem import Problem, quoted
-from tierd.config.s3_rules import s3_contradictions
+from tierd.config.problem import SettingProblem, quote_value
+from tierd.config.s3_rules import find_s3_conflicts
 from tierd.config.units import show_bytes
 
 
-def contradictions(settings: Settings) -> Iterator[Problem]:
+def find_conflicts(settings: Settings) -> Iterator[SettingProblem]:
     listener = settings.listener
     yield from _check_listeners(settings)
     if listener.max_in_flight_bytes < listener.max_frame_bytes:
-        yield Problem(
+        yield SettingProblem(
             "listener.max.in.flight.bytes",
             str(listener.max_in_flight_bytes),
             "must be at least listener.max.frame.bytes",
         )
     http = settings.http.address
     if http is not None and not http.is_loopback and not listener.allow_anonymous:
-        yield Problem(
+        yield SettingProblem(
             "http.address",
-            quoted(http),
+            quote_value(http),
             "reachable from other machines without authentication: set listener.allow.anonymous=true to allow this",
         )
     yield from _check_disk_thresholds(settings)
@@ -35,38 +35,40 @@ def contradictions(settings: Settings) -> Iterator[Problem]:
     if settings.is_watch:
         yield from _check_watch_directories(settings)
     yield from _check_keys(settings.remote.encryption)
-    yield from s3_contradictions(settings.remote.s3)
+    yield from find_s3_conflicts(settings.remote.s3)
     defaults = settings.topic_defaults
     for topic in ("", *settings.topics):
         table = f'topics."{topic}"' if topic else "defaults"
-        yield from (Problem(table, None, reason) for reason in defaults.conflicts(topic))
+        yield from (SettingProblem(table, None, reason) for reason in defaults.conflicts(topic))
 
 
-def _check_listeners(settings: Settings) -> Iterator[Problem]:
+def _check_listeners(settings: Settings) -> Iterator[SettingProblem]:
     if settings.listener.named in settings.listeners:
         why = "the default listener already has this name (listener.name)"
-        yield Problem(f"listeners.{settings.listener.named}", None, why)
+        yield SettingProblem(f"listeners.{settings.listener.named}", None, why)
     yield from _check_listener(settings.listener, "listener")
     taken = {settings.listener.address}
     for name, endpoint in settings.listeners.items():
         if endpoint.port and endpoint.address in taken:
-            yield Problem(f"listeners.{name}.address", quoted(endpoint.address), "another listener has this address")
+            yield SettingProblem(
+                f"listeners.{name}.address", quote_value(endpoint.address), "another listener has this address"
+            )
         taken.add(endpoint.address)
         yield from _check_listener(endpoint, f"listeners.{name}")
 
 
-def _check_listener(listener: Endpoint, table: str) -> Iterator[Problem]:
+def _check_listener(listener: Endpoint, table: str) -> Iterator[SettingProblem]:
     if not listener.address.is_loopback and not listener.allow_anonymous and not listener.authenticates:
-        yield Problem(
+        yield SettingProblem(
             f"{table}.address",
-            quoted(listener.address),
+            quote_value(listener.address),
             f"reachable from other machines without authentication: set {table}.security.protocol, or set "
             f"{table}.allow.anonymous=true to allow this",
         )
     if (listener.advertised or listener.address).is_wildcard:
-        yield Problem(
+        yield SettingProblem(
             f"{table}.advertised" if listener.advertised else f"{table}.address",
-            quoted(listener.advertised or listener.address),
+            quote_value(listener.advertised or listener.address),
             "clients cannot connect to this address: "
             + ("pass --advertise HOST:PORT" if table == "listener" else f"set {table}.advertised"),
         )
@@ -76,37 +78,37 @@ def _check_listener(listener: Endpoint, table: str) -> Iterator[Problem]:
         yield from _check_sasl(listener, table)
 
 
-def _check_tls(tls: Tls, table: str) -> Iterator[Problem]:
+def _check_tls(tls: Tls, table: str) -> Iterator[SettingProblem]:
     if tls.certificate is None:
-        yield Problem(f"{table}.ssl.certificate.location", None, "required for TLS")
+        yield SettingProblem(f"{table}.ssl.certificate.location", None, "required for TLS")
     if tls.client_auth != "none" and tls.ca is None:
         why = "required to verify client certificates"
-        yield Problem(f"{table}.ssl.ca.location", None, why)
+        yield SettingProblem(f"{table}.ssl.ca.location", None, why)
     try:
         parse_rules(tls.mapping_rules)
     except ValueError as error:
-        yield Problem(f"{table}.ssl.principal.mapping.rules", quoted(tls.mapping_rules), str(error))
+        yield SettingProblem(f"{table}.ssl.principal.mapping.rules", quote_value(tls.mapping_rules), str(error))
 
 
-def _check_sasl(listener: Endpoint, table: str) -> Iterator[Problem]:
+def _check_sasl(listener: Endpoint, table: str) -> Iterator[SettingProblem]:
     if "OAUTHBEARER" in listener.sasl.mechanisms and listener.sasl.oauth.jwks is None:
         why = "required for OAUTHBEARER, to verify token signatures"
-        yield Problem(f"{table}.sasl.oauthbearer.jwks.location", None, why)
+        yield SettingProblem(f"{table}.sasl.oauthbearer.jwks.location", None, why)
 
 
-def _check_keys(encryption: Encryption) -> Iterator[Problem]:
+def _check_keys(encryption: Encryption) -> Iterator[SettingProblem]:
     ids = [path.stem for path in encryption.key_files]
     for key_id in sorted(set(ids)):
         if ids.count(key_id) > 1 or ":" in key_id:
             why = "a key id must not contain a colon" if ":" in key_id else "two files have this key id"
-            yield Problem("remote.encryption.key.files", quoted(key_id), why)
+            yield SettingProblem("remote.encryption.key.files", quote_value(key_id), why)
     active = encryption.active
     if active is not None and active not in ids:
         why = "no file in remote.encryption.key.files has this key id"
-        yield Problem("remote.encryption.key.active", quoted(active), why)
+        yield SettingProblem("remote.encryption.key.active", quote_value(active), why)
 
 
-def _check_disk_thresholds(settings: Settings) -> Iterator[Problem]:
+def _check_disk_thresholds(settings: Settings) -> Iterator[SettingProblem]:
     """Check that dropping records, which loses data, is configured to start only after early eviction."""
     drop_bytes = settings.disk_drop_bytes
     if drop_bytes is None:
@@ -115,45 +117,49 @@ def _check_disk_thresholds(settings: Settings) -> Iterator[Problem]:
         return  # watch mode releases the pins of uploaded segments immediately
     if drop_bytes <= settings.disk_reserve_bytes:
         why = "must be above tierd.disk.reserve.bytes, where writes stop and free space no longer falls"
-        yield Problem("tierd.disk.drop.bytes", show_bytes(drop_bytes), why)
+        yield SettingProblem("tierd.disk.drop.bytes", show_bytes(drop_bytes), why)
     if drop_bytes > (settings.disk_evict_bytes or 0):
         why = "requires tierd.disk.evict.bytes of at least this size, so that uploaded segments are evicted first"
-        yield Problem("tierd.disk.drop.bytes", show_bytes(drop_bytes), why)
+        yield SettingProblem("tierd.disk.drop.bytes", show_bytes(drop_bytes), why)
 
 
-def _check_directories(settings: Settings) -> Iterator[Problem]:
+def _check_directories(settings: Settings) -> Iterator[SettingProblem]:
     """Check that the directories are not nested and are not files. One of several data directories may be broken."""
     for data in settings.data_dirs:
         if settings.state_dir == data or data in settings.state_dir.parents:
-            yield Problem("state", quoted(settings.state_dir), f"must not be inside the data directory {data}")
+            yield SettingProblem(
+                "state", quote_value(settings.state_dir), f"must not be inside the data directory {data}"
+            )
         for outer in settings.data_dirs:
             if outer in data.parents:
-                yield Problem("data", quoted(data), f"must not be inside the data directory {outer}")
+                yield SettingProblem("data", quote_value(data), f"must not be inside the data directory {outer}")
     only_data_dir = settings.data_dirs if len(settings.data_dirs) == 1 else ()
     for path, directory in [("state", settings.state_dir), *(("data", data) for data in only_data_dir)]:
         existing = next(
             (ancestor for ancestor in (directory, *directory.parents) if os.path.lexists(ancestor)), directory
         )
         if not existing.is_dir():
-            yield Problem(path, quoted(directory), f"{existing} is not a directory")
+            yield SettingProblem(path, quote_value(directory), f"{existing} is not a directory")
 
 
-def _check_watch_directories(settings: Settings) -> Iterator[Problem]:
+def _check_watch_directories(settings: Settings) -> Iterator[SettingProblem]:
     """Check that tierd writes nothing into Kafka's log directories, where foreign files prevent Kafka from starting."""
     watch, url = settings.watch, settings.remote.url or ""
     if len(watch.pin_dirs) != len(watch.log_dirs):
         why = f"list one directory for each of the {len(watch.log_dirs)} log directories, in the same order"
-        yield Problem("watch.pin.dir", quoted(len(watch.pin_dirs)), why)
+        yield SettingProblem("watch.pin.dir", quote_value(len(watch.pin_dirs)), why)
     own_dirs = [("state", settings.state_dir), *(("watch.pin.dir", pin_dir) for pin_dir in watch.pin_dirs)]
     if url.startswith("file:"):
         own_dirs.append(("remote.url", Path(url.removeprefix("file:"))))
     for path, directory in own_dirs:
         for log_dir in watch.log_dirs:
             if directory == log_dir or log_dir in directory.parents:
-                yield Problem(path, quoted(directory), f"must not be inside Kafka's log directory {log_dir}")
+                yield SettingProblem(
+                    path, quote_value(directory), f"must not be inside Kafka's log directory {log_dir}"
+                )
 
 
-def _check_bucket_directory(settings: Settings) -> Iterator[Problem]:
+def _check_bucket_directory(settings: Settings) -> Iterator[SettingProblem]:
     """Check that a `file:` bucket does not overlap the data or state directories."""
     url = settings.remote.url
     if url is None or not url.startswith("file:"):
@@ -161,4 +167,4 @@ def _check_bucket_directory(settings: Settings) -> Iterator[Problem]:
     bucket = Path(url.removeprefix("file:"))
     for directory in (*settings.data_dirs, settings.state_dir):
         if bucket == directory or directory in bucket.parents or bucket in directory.parents:
-            yield Problem("remote.url", quoted(url), f"must not contain or be inside {directory}")
+            yield SettingProblem("remote.url", quote_value(url), f"must not contain or be inside {directory}")

@@ -7,7 +7,7 @@ from tierd.config.section import Section, Setting
 from tierd.config.topic import DAY_MS, HOUR_MS, MAX_PARTITIONS, MIB
 
 
-class Groups(Section):
+class GroupSettings(Section):
     initial_delay_ms: Annotated[
         int,
         Setting(
@@ -68,7 +68,7 @@ class Groups(Section):
     ] = 256 * MIB
 
 
-class Transactions(Section):
+class TransactionSettings(Section):
     topic_partitions: Annotated[
         int,
         Setting(

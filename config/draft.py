@@ -2,17 +2,17 @@
 
 from dataclasses import dataclass, field
 
-from tierd.config.problem import Problem, quoted
+from tierd.config.problem import SettingProblem, quote_value
 
 
 @dataclass(slots=True)
-class Draft:
+class SettingsDraft:
     daemon: dict[str, object] = field(default_factory=dict)
     """Daemon settings by dotted path."""
     defaults: dict[str, str] = field(default_factory=dict)
     set_overrides: dict[str, str] = field(default_factory=dict)
     topics: dict[str, dict[str, str]] = field(default_factory=dict)
-    problems: list[Problem] = field(default_factory=list)
+    problems: list[SettingProblem] = field(default_factory=list)
 
     def wrong(self, path: str, given: object, reason: str) -> None:
-        self.problems.append(Problem(path, None if given is None else quoted(given), reason))
+        self.problems.append(SettingProblem(path, None if given is None else quote_value(given), reason))

@@ -4,7 +4,7 @@ from pathlib import Path
 from typing import Annotated
 
 from tierd.config.kinds import Text
-from tierd.config.places import Places
+from tierd.config.places import FilePaths
 from tierd.config.section import Section, Setting
 
 
@@ -13,7 +13,7 @@ class Encryption(Section):
         tuple[Path, ...],
         Setting(
             "remote.encryption.key.files",
-            Places(none=True),
+            FilePaths(none=True),
             "PEM files of the RSA private keys that encrypt segments. A key's id is its file name without the "
             "extension. Keep every key that segments still use.",
         ),

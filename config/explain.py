@@ -36,7 +36,7 @@ def _describe_watch_mode(settings: Settings) -> Iterator[str]:
         yield f"listening on {settings.listener.address} because the Kafka broker uses the default address"
 
 
-def adopted(settings: Settings) -> str | None:
+def explain_adopted(settings: Settings) -> str | None:
     """Describe the retention of topics adopted from Kafka, or return None if it equals the defaults."""
     layers = settings.topic_defaults
     topic = layers.resolve("", adopted=True)
@@ -45,7 +45,7 @@ def adopted(settings: Settings) -> str | None:
     )
 
 
-def cautions(settings: Settings) -> list[str]:
+def find_warnings(settings: Settings) -> list[str]:
     """Return warnings about settings that are valid but rarely intended."""
     warnings = [
         *_bucket_warnings(settings.remote.url or ""),

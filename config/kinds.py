@@ -17,7 +17,7 @@ LONG_MAX = 2**63 - 1
 Value = int | float | bool | str | frozenset[str] | None
 
 
-class Kind(Protocol):
+class ValueType(Protocol):
     @property
     def allowed(self) -> str:
         """A description of the valid values, for errors and the settings reference."""
@@ -164,7 +164,7 @@ class Price:
 
 
 @dataclass(frozen=True, slots=True)
-class Switch:
+class Boolean:
     @property
     def allowed(self) -> str:
         return "true or false"
@@ -211,7 +211,7 @@ class Choice:
 
 
 @dataclass(frozen=True, slots=True)
-class Words:
+class ChoiceSet:
     """A subset of *words*, written with commas or as a TOML list. It is displayed in the order of *words*."""
 
     words: tuple[str, ...]

@@ -5,8 +5,8 @@ from typing import Annotated
 
 from pydantic import SecretStr
 
-from tierd.config.kinds import BYTES, INT_MAX, MILLIS, Choice, Number, Switch, Text, Words
-from tierd.config.places import Address, HostPort, Place, Secret
+from tierd.config.kinds import BYTES, INT_MAX, MILLIS, Boolean, Choice, ChoiceSet, Number, Text
+from tierd.config.places import Address, FilePath, HostPort, Secret
 from tierd.config.section import Section, Setting
 from tierd.config.topic import GIB, KIB, MIB
 
@@ -22,21 +22,23 @@ class Tls(Section):
         Path | None,
         Setting(
             "listener.ssl.certificate.location",
-            Place(),
+            FilePath(),
             "PEM file with the server's certificate chain. Required for SSL and SASL_SSL. The certificate, key and "
             "CA files are reloaded when they change.",
         ),
     ] = None
     key: Annotated[
         Path | None,
-        Setting("listener.ssl.key.location", Place(), "PEM file with the private key. Not set: the certificate file."),
+        Setting(
+            "listener.ssl.key.location", FilePath(), "PEM file with the private key. Not set: the certificate file."
+        ),
     ] = None
     key_password: Annotated[
         SecretStr | None, Setting("listener.ssl.key.password", Secret(), "Password of the private key.")
     ] = None
     ca: Annotated[
         Path | None,
-        Setting("listener.ssl.ca.location", Place(), "PEM file with the CAs that sign client certificates."),
+        Setting("listener.ssl.ca.location", FilePath(), "PEM file with the CAs that sign client certificates."),
     ] = None
     client_auth: Annotated[
         str,
@@ -64,7 +66,7 @@ class OAuth(Section):
         Path | None,
         Setting(
             "listener.sasl.oauthbearer.jwks.location",
-            Place(),
+            FilePath(),
             "JWKS file with the keys that verify tokens. Reloaded when it changes.",
         ),
     ] = None
@@ -97,7 +99,7 @@ class Sasl(Section):
 
     mechanisms: Annotated[
         frozenset[str],
-        Setting("listener.sasl.enabled.mechanisms", Words(MECHANISMS), "SASL mechanisms offered to clients."),
+        Setting("listener.sasl.enabled.mechanisms", ChoiceSet(MECHANISMS), "SASL mechanisms offered to clients."),
     ] = frozenset({"SCRAM-SHA-256", "SCRAM-SHA-512"})
     max_receive_bytes: Annotated[
         int,
@@ -148,7 +150,7 @@ class Endpoint(Section):
         bool,
         Setting(
             "listener.allow.anonymous",
-            Switch(),
+            Boolean(),
             "Allow listening on a non-loopback address without client authentication.",
         ),
     ] = False

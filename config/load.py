@@ -15,21 +15,21 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from tierd.base.errors import Usage
-from tierd.config.contradictions import contradictions
-from tierd.config.draft import Draft
+from tierd.base.errors import UsageError
+from tierd.config.contradictions import find_conflicts
+from tierd.config.draft import SettingsDraft
 from tierd.config.listeners import Endpoint
-from tierd.config.model import Settings, Where, daemon_settings
-from tierd.config.places import Place, Places, Secret, absolute, absolute_bucket
-from tierd.config.placing import place
-from tierd.config.problem import Problem, without_credentials
-from tierd.config.topic_names import problem as name_problem
+from tierd.config.model import SettingField, Settings, daemon_settings
+from tierd.config.places import FilePath, FilePaths, Secret, absolute, absolute_bucket
+from tierd.config.placing import apply_mode_defaults
+from tierd.config.problem import SettingProblem, without_credentials
+from tierd.config.topic_names import find_name_error as name_problem
 from tierd.config.topic_rules import BY_NAME
 from tierd.config.watch import CLIENT, Properties, is_secret
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Options:
+class CommandLineOptions:
     """The options given on the command line. Those not given are None or empty."""
 
     config: Path | None = None
@@ -46,15 +46,15 @@ class Options:
     """The KEY=VALUE argument of each --set."""
 
 
-class SettingsError(Usage):
+class SettingsError(UsageError):
     """The settings are invalid. The message has one line for each of `problems`."""
 
-    def __init__(self, problems: list[Problem]) -> None:
+    def __init__(self, problems: list[SettingProblem]) -> None:
         super().__init__("\n".join(map(str, problems)))
         self.problems = tuple(problems)
 
 
-def load(options: Options, *, base: Path | None = None, need_data: bool = False) -> Settings:
+def load(options: CommandLineOptions, *, base: Path | None = None, need_data: bool = False) -> Settings:
     """Return the daemon's settings, or raise SettingsError with every problem.
 
     This reads tierd.toml and, in watch mode, the Kafka broker's configuration. *base* replaces the current directory
@@ -62,22 +62,22 @@ def load(options: Options, *, base: Path | None = None, need_data: bool = False)
     directory is sufficient.
     """
     cwd = base or Path.cwd()
-    draft = Draft()
+    draft = SettingsDraft()
     if options.config is not None:
         _read_file(draft, absolute(options.config, cwd))
     for assignment in options.sets:
         _read_set(draft, assignment, cwd)
     _read_options(draft, options, cwd)
-    place(draft, need_data=need_data)
+    apply_mode_defaults(draft, need_data=need_data)
     settings = _build(draft)
     if settings is not None:
-        draft.problems.extend(contradictions(settings))
+        draft.problems.extend(find_conflicts(settings))
     if settings is None or draft.problems:
         raise SettingsError(draft.problems)
     return settings
 
 
-def _read_file(draft: Draft, path: Path) -> None:
+def _read_file(draft: SettingsDraft, path: Path) -> None:
     try:
         raw = tomllib.loads(path.read_text("utf-8"))
     except OSError as error:
@@ -98,7 +98,7 @@ def _read_file(draft: Draft, path: Path) -> None:
             _read_topic_table(draft, f'topics."{topic}"', table, draft.topics.setdefault(topic, {}))
 
 
-def _check_topic_name(draft: Draft, path: str, topic: str) -> bool:
+def _check_topic_name(draft: SettingsDraft, path: str, topic: str) -> bool:
     reason = name_problem(topic)
     if reason is not None:
         draft.wrong(path, None, reason)
@@ -115,7 +115,7 @@ def _flatten(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, 
             yield path, value
 
 
-def _set_daemon_value(draft: Draft, path: str, value: object, base: Path) -> None:
+def _set_daemon_value(draft: SettingsDraft, path: str, value: object, base: Path) -> None:
     field = _find_field(path)
     if field is None:
         draft.wrong(path, None, _describe_unknown(path, _FIELDS))
@@ -125,13 +125,13 @@ def _set_daemon_value(draft: Draft, path: str, value: object, base: Path) -> Non
         draft.daemon[path] = without_credentials(value)  # botocore ignores them, and the endpoint appears in messages
     elif isinstance(field.setting.kind, Properties):
         _set_property(draft, field.setting.path, path, value)
-    elif isinstance(field.setting.kind, Place | Places) or path == "remote.url":
+    elif isinstance(field.setting.kind, FilePath | FilePaths) or path == "remote.url":
         draft.daemon[path] = _make_absolute(field, value, base)
     else:
         draft.daemon[path] = value
 
 
-def _set_property(draft: Draft, table: str, path: str, value: object) -> None:
+def _set_property(draft: SettingsDraft, table: str, path: str, value: object) -> None:
     """Set one entry of a table with free-form names, such as `watch.client`."""
     values = draft.daemon.setdefault(table, {})
     if path == table and value == "":
@@ -142,7 +142,7 @@ def _set_property(draft: Draft, table: str, path: str, value: object) -> None:
         values[path.removeprefix(f"{table}.")] = value
 
 
-def _find_field(path: str) -> Where | None:
+def _find_field(path: str) -> SettingField | None:
     """Return the field for *path*. `listeners.NAME.x` has the same definition as `listener.x`."""
     if path.startswith(f"{CLIENT}."):
         return _FIELDS[CLIENT]
@@ -153,9 +153,9 @@ def _find_field(path: str) -> Where | None:
     return _FIELDS.get(path)
 
 
-def _make_absolute(field: Where, value: object, base: Path) -> object:
+def _make_absolute(field: SettingField, value: object, base: Path) -> object:
     """Make a path or `file:` URL absolute. Any other value is returned unchanged, for validation to reject."""
-    if isinstance(field.setting.kind, Places):
+    if isinstance(field.setting.kind, FilePaths):
         paths = value if isinstance(value, list) else [value]
         return [_make_path_absolute(path, base) for path in paths]
     if field.setting.path == "remote.url":
@@ -167,7 +167,7 @@ def _make_path_absolute(value: object, base: Path) -> object:
     return absolute(Path(value), base) if isinstance(value, str) and value else value
 
 
-def _read_topic_table(draft: Draft, table_path: str, table: object, into: dict[str, str]) -> None:
+def _read_topic_table(draft: SettingsDraft, table_path: str, table: object, into: dict[str, str]) -> None:
     if not isinstance(table, dict):
         draft.wrong(table_path, table, "must be a table")
         return
@@ -175,7 +175,7 @@ def _read_topic_table(draft: Draft, table_path: str, table: object, into: dict[s
         _set_topic_value(draft, f"{table_path}.{name}", name, value, into)
 
 
-def _set_topic_value(draft: Draft, path: str, name: str, value: object, into: dict[str, str]) -> None:
+def _set_topic_value(draft: SettingsDraft, path: str, name: str, value: object, into: dict[str, str]) -> None:
     rule = BY_NAME.get(name)
     if rule is None:
         has_dotted_topic = path.startswith("topics.") and any(name.endswith(f".{known}") for known in BY_NAME)
@@ -188,7 +188,7 @@ def _set_topic_value(draft: Draft, path: str, name: str, value: object, into: di
         draft.wrong(path, value, f"{error} ({rule.kind.allowed})")
 
 
-def _read_set(draft: Draft, text: str, base: Path) -> None:
+def _read_set(draft: SettingsDraft, text: str, base: Path) -> None:
     path, equals, value = text.partition("=")
     path = path.strip()
     name = re.split(r"[\s:]", path)[0]  # what follows another separator may be a secret
@@ -210,12 +210,12 @@ def _read_set(draft: Draft, text: str, base: Path) -> None:
         draft.wrong(path, None, _describe_unknown(path, {**_FIELDS, **BY_NAME}))
 
 
-def _is_secret(field: Where, path: str) -> bool:
+def _is_secret(field: SettingField, path: str) -> bool:
     kind = field.setting.kind
     return isinstance(kind, Secret) or (isinstance(kind, Properties) and is_secret(path))
 
 
-def _set_topic(draft: Draft, path: str, value: str) -> None:
+def _set_topic(draft: SettingsDraft, path: str, value: str) -> None:
     rest = path.removeprefix("topics.")
     name = max((name for name in BY_NAME if rest.endswith(f".{name}")), key=len, default=None)
     if name is None:
@@ -226,7 +226,7 @@ def _set_topic(draft: Draft, path: str, value: str) -> None:
         _set_topic_value(draft, path, name, value, draft.topics.setdefault(topic, {}))
 
 
-def _read_options(draft: Draft, options: Options, cwd: Path) -> None:
+def _read_options(draft: SettingsDraft, options: CommandLineOptions, cwd: Path) -> None:
     given: dict[str, object] = {
         "data": list(map(str, options.data)) or None,
         "state": str(options.state) if options.state else None,
@@ -243,7 +243,7 @@ def _read_options(draft: Draft, options: Options, cwd: Path) -> None:
             _set_daemon_value(draft, path, value, cwd)
 
 
-def _build(draft: Draft) -> Settings | None:
+def _build(draft: SettingsDraft) -> Settings | None:
     nested: dict[str, Any] = {}
     for path, value in draft.daemon.items():
         if not path.startswith("listeners."):
@@ -307,6 +307,6 @@ _CREDENTIALS_IN_URL = (
 )
 LISTENER_NAME = re.compile("[A-Z][A-Z0-9_-]*")
 _ENDPOINT = {where.setting for where in daemon_settings(Endpoint)}
-_FIELDS: Mapping[str, Where] = {where.setting.path: where for where in daemon_settings()}
+_FIELDS: Mapping[str, SettingField] = {where.setting.path: where for where in daemon_settings()}
 _BY_ATTRIBUTES = {where.attributes: path for path, where in _FIELDS.items()}
 _LISTENER_FIELDS = {path: where for path, where in _FIELDS.items() if where.setting in _ENDPOINT}

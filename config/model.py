@@ -11,13 +11,13 @@ from typing import Annotated
 
 from pydantic.fields import FieldInfo
 
-from tierd.config.access import Access
-from tierd.config.checking import Checking
-from tierd.config.coordination import Groups, Transactions
+from tierd.config.access import AccessSettings
+from tierd.config.checking import VerifySchedule
+from tierd.config.coordination import GroupSettings, TransactionSettings
 from tierd.config.encryption import Encryption
-from tierd.config.kinds import BYTES, MILLIS, Choice, Number, Switch
+from tierd.config.kinds import BYTES, MILLIS, Boolean, Choice, Number
 from tierd.config.listeners import Endpoint, Listener
-from tierd.config.places import Address, Bucket, HostPort, Place, Places
+from tierd.config.places import Address, BucketUrl, FilePath, FilePaths, HostPort
 from tierd.config.prices import Prices
 from tierd.config.resolve import TopicDefaults
 from tierd.config.s3 import S3 as S3
@@ -29,20 +29,20 @@ from tierd.config.watch import Watch
 OWN, ARCHIVE, WATCH = "own", "archive", "watch"
 
 
-class Http(Section):
+class HttpSettings(Section):
     address: Annotated[
         HostPort | None, Setting("http.address", Address(), "Address for /health and /metrics. Not set: disabled.")
     ] = None
 
 
-class Remote(Section):
+class RemoteSettings(Section):
     """The bucket, and how it is written and read."""
 
     url: Annotated[
         str | None,
         Setting(
             "remote.url",
-            Bucket(),
+            BucketUrl(),
             "Bucket URL (--remote). End the prefix with /. It is bound to the data from the first start.",
         ),
     ] = None
@@ -150,12 +150,12 @@ class Remote(Section):
         bool,
         Setting(
             "remote.sweep.versions",
-            Switch(),
+            Boolean(),
             "In a versioned bucket, sweeps also purge old versions of tierd's objects, like `tierd sweep "
             "--purge-versions`.",
         ),
     ] = False
-    verify: Checking = Checking()
+    verify: VerifySchedule = VerifySchedule()
     encryption: Encryption = Encryption()
     refresh_interval_ms: Annotated[
         int,
@@ -169,12 +169,12 @@ class Remote(Section):
     s3: S3 = S3()
 
 
-class Cleaner(Section):
+class CleanerSettings(Section):
     """Log compaction, which runs in the worker process."""
 
-    enabled: Annotated[bool, Setting("log.cleaner.enable", Switch(), "Compact topics with cleanup.policy=compact.")] = (
-        True
-    )
+    enabled: Annotated[
+        bool, Setting("log.cleaner.enable", Boolean(), "Compact topics with cleanup.policy=compact.")
+    ] = True
     backoff_ms: Annotated[
         int,
         Setting(
@@ -196,13 +196,14 @@ class Settings(Section):
     """All settings of a daemon. Paths and `file:` URLs are absolute. A limit of None means unlimited."""
 
     data_dirs: Annotated[
-        tuple[Path, ...], Setting("data", Places(), "Data directories (--data). They contain only Kafka-format logs.")
+        tuple[Path, ...],
+        Setting("data", FilePaths(), "Data directories (--data). They contain only Kafka-format logs."),
     ]
     state_dir: Annotated[
         Path,
         Setting(
             "state",
-            Place(),
+            FilePath(),
             "State directory (--state) for databases, read cache, control socket and quarantined files. Not set: "
             "<data>.tierd.",
         ),
@@ -221,7 +222,7 @@ class Settings(Section):
         Setting("node.id", Number(0, 2**31 - 1), "Node id reported to clients. In watch mode, the Kafka broker's id."),
     ] = 1
     auto_create_topics: Annotated[
-        bool, Setting("auto.create.topics.enable", Switch(), "Create a topic when a client first requests it.")
+        bool, Setting("auto.create.topics.enable", Boolean(), "Create a topic when a client first requests it.")
     ] = True
     num_partitions: Annotated[
         int, Setting("num.partitions", Number(1, MAX_PARTITIONS), "Default partition count of new topics.")
@@ -284,7 +285,7 @@ class Settings(Section):
         bool,
         Setting(
             "tierd.log.dirs.with.remote",
-            Switch(),
+            Boolean(),
             "Add remote sizes to the local sizes shown by kafka-log-dirs. Data in both tiers counts twice.",
         ),
     ] = False
@@ -294,12 +295,12 @@ class Settings(Section):
     listener: Listener = Listener()
     listeners: Mapping[str, Endpoint] = {}
     """The additional listeners in `[listeners.NAME]`."""
-    http: Http = Http()
-    remote: Remote = Remote()
-    cleaner: Cleaner = Cleaner()
-    groups: Groups = Groups()
-    transactions: Transactions = Transactions()
-    access: Access = Access()
+    http: HttpSettings = HttpSettings()
+    remote: RemoteSettings = RemoteSettings()
+    cleaner: CleanerSettings = CleanerSettings()
+    groups: GroupSettings = GroupSettings()
+    transactions: TransactionSettings = TransactionSettings()
+    access: AccessSettings = AccessSettings()
     watch: Watch = Watch()
     prices: Prices = Prices()
     defaults: Mapping[str, str] = {}
@@ -337,7 +338,7 @@ class Settings(Section):
 
 
 @dataclass(frozen=True, slots=True)
-class Where:
+class SettingField:
     """A setting's definition, and the chain of attribute names that leads to its field from `Settings`."""
 
     setting: Setting
@@ -346,12 +347,12 @@ class Where:
     required: bool
 
 
-def daemon_settings(model: type[Section] = Settings, above: tuple[str, ...] = ()) -> Iterator[Where]:
+def daemon_settings(model: type[Section] = Settings, above: tuple[str, ...] = ()) -> Iterator[SettingField]:
     """Yield every setting that has a path in tierd.toml, in declaration order."""
     for name, info in model.model_fields.items():
         setting = next((mark for mark in info.metadata if isinstance(mark, Setting)), None)
         if setting is not None:
-            yield Where(setting, (*above, name), info.default, info.is_required())
+            yield SettingField(setting, (*above, name), info.default, info.is_required())
         elif (section := _section_type(info)) is not None:
             yield from daemon_settings(section, (*above, name))
 

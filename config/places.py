@@ -86,7 +86,7 @@ class Addresses:
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class FilePath:
     """The path of a file or directory. `load` makes it absolute."""
 
     @property
@@ -105,7 +105,7 @@ class Place:
 
 
 @dataclass(frozen=True, slots=True)
-class Places:
+class FilePaths:
     none: bool = False
     """Whether the list may be empty."""
 
@@ -115,14 +115,14 @@ class Places:
 
     def read(self, raw: object) -> tuple[Path, ...]:
         items = raw if isinstance(raw, list | tuple) else [raw]
-        return tuple(Place().read(item) for item in items if item != "" or not self.none)
+        return tuple(FilePath().read(item) for item in items if item != "" or not self.none)
 
     def show(self, value: object) -> str:
         return ", ".join(map(str, value)) if isinstance(value, tuple) else str(value)
 
 
 @dataclass(frozen=True, slots=True)
-class Bucket:
+class BucketUrl:
     """`s3://bucket/prefix` or `file:DIR`."""
 
     @property

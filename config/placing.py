@@ -4,13 +4,13 @@ import os
 from pathlib import Path
 
 from tierd.config.broker_ports import avoid_broker_addresses
-from tierd.config.draft import Draft
+from tierd.config.draft import SettingsDraft
 from tierd.config.kafka_config import KafkaConfig, parse_kafka_config, read_broker_id
 from tierd.config.model import ARCHIVE, WATCH
 from tierd.config.state_files import ARCHIVE_DATA
 
 
-def place(draft: Draft, *, need_data: bool) -> None:
+def apply_mode_defaults(draft: SettingsDraft, *, need_data: bool) -> None:
     mode = draft.daemon.get("mode")
     if mode == ARCHIVE:
         _apply_archive_defaults(draft)
@@ -20,7 +20,7 @@ def place(draft: Draft, *, need_data: bool) -> None:
         _apply_own_defaults(draft, need_data=need_data)
 
 
-def _apply_own_defaults(draft: Draft, *, need_data: bool) -> None:
+def _apply_own_defaults(draft: SettingsDraft, *, need_data: bool) -> None:
     data = draft.daemon.get("data")
     if data is None:
         if need_data or "state" not in draft.daemon:
@@ -31,7 +31,7 @@ def _apply_own_defaults(draft: Draft, *, need_data: bool) -> None:
         _derive_state_dir(draft, data)
 
 
-def _derive_state_dir(draft: Draft, data: object) -> None:
+def _derive_state_dir(draft: SettingsDraft, data: object) -> None:
     """Default the state directory to `<realpath of data>.tierd`, or report that it must be given."""
     draft.daemon["state"] = Path("/nowhere/state")
     if not isinstance(data, list) or len(data) != 1:
@@ -44,7 +44,7 @@ def _derive_state_dir(draft: Draft, data: object) -> None:
         draft.daemon["state"] = Path(f"{os.path.realpath(data[0])}.tierd")
 
 
-def _apply_archive_defaults(draft: Draft) -> None:
+def _apply_archive_defaults(draft: SettingsDraft) -> None:
     if draft.daemon.get("data"):
         draft.wrong("data", draft.daemon["data"], "archive mode has no data directory: pass --state DIR instead")
     if "state" not in draft.daemon:
@@ -54,7 +54,7 @@ def _apply_archive_defaults(draft: Draft) -> None:
     _apply_read_only_defaults(draft)
 
 
-def _apply_read_only_defaults(draft: Draft) -> None:
+def _apply_read_only_defaults(draft: SettingsDraft) -> None:
     """In archive and watch mode, all local data is in the state directory, including the internal topics."""
     if "remote.url" not in draft.daemon:
         draft.wrong("remote.url", None, "no bucket given: pass --remote URL")
@@ -63,7 +63,7 @@ def _apply_read_only_defaults(draft: Draft) -> None:
     draft.daemon["auto.create.topics.enable"] = False
 
 
-def _apply_watch_defaults(draft: Draft) -> None:
+def _apply_watch_defaults(draft: SettingsDraft) -> None:
     values = draft.daemon
     if values.get("data"):
         values["watch.log.dirs"] = values["data"]
@@ -84,14 +84,14 @@ def _apply_watch_defaults(draft: Draft) -> None:
     _apply_read_only_defaults(draft)
 
 
-def _take_broker_id(draft: Draft, log_dirs: object) -> None:
+def _take_broker_id(draft: SettingsDraft, log_dirs: object) -> None:
     if "node.id" not in draft.daemon and isinstance(log_dirs, list):
         node_id = read_broker_id(path for path in log_dirs if isinstance(path, Path))
         if node_id is not None:
             draft.daemon["node.id"] = node_id
 
 
-def _report_missing_watch_settings(draft: Draft) -> None:
+def _report_missing_watch_settings(draft: SettingsDraft) -> None:
     options = {"watch.log.dirs": "--data DIR", "node.id": "--node-id N", "watch.bootstrap": "--bootstrap HOST:PORT"}
     for path, option in options.items():
         if draft.daemon.get(path) not in (None, "", []):
@@ -107,7 +107,7 @@ def _report_missing_watch_settings(draft: Draft) -> None:
             )
 
 
-def _read_kafka_config(draft: Draft, path: Path) -> KafkaConfig | None:
+def _read_kafka_config(draft: SettingsDraft, path: Path) -> KafkaConfig | None:
     try:
         return parse_kafka_config(path.read_text("latin-1"))  # the encoding that Java uses
     except OSError as error:
@@ -117,7 +117,7 @@ def _read_kafka_config(draft: Draft, path: Path) -> KafkaConfig | None:
     return None
 
 
-def _take_kafka_config(draft: Draft, path: Path, broker: KafkaConfig) -> None:
+def _take_kafka_config(draft: SettingsDraft, path: Path, broker: KafkaConfig) -> None:
     """Use the values from the broker's configuration for the settings that were not given."""
     values = draft.daemon
     if not values.get("watch.log.dirs"):

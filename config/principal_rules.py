@@ -11,7 +11,7 @@ _GROUP_REFERENCE = re.compile(r"\\(.)|\$\{(\w+)\}|\$(\d+)")
 
 
 @dataclass(frozen=True, slots=True)
-class Rule:
+class MappingRule:
     """Replaces a name that fully matches *pattern* with *into*. Without a pattern (DEFAULT), the name is kept."""
 
     pattern: re.Pattern[str] | None = None
@@ -29,7 +29,7 @@ class Rule:
         return {"L": str.lower, "U": str.upper}.get(self.case, str)(result)
 
 
-def parse_rules(text: str) -> tuple[Rule, ...]:
+def parse_rules(text: str) -> tuple[MappingRule, ...]:
     """Raise ValueError for an invalid rule or regular expression."""
     rules = []
     position = 0
@@ -39,7 +39,7 @@ def parse_rules(text: str) -> tuple[Rule, ...]:
             raise ValueError(f"invalid rule: {text[position:].strip()}")
         position = match.end()
         if match["default"]:
-            rules.append(Rule())
+            rules.append(MappingRule())
             continue
         try:
             pattern = re.compile(
@@ -47,11 +47,11 @@ def parse_rules(text: str) -> tuple[Rule, ...]:
             )
         except re.error as error:
             raise ValueError(f"{match['pattern']} is not a regular expression: {error}") from error
-        rules.append(Rule(pattern, match["into"], match["case"]))
+        rules.append(MappingRule(pattern, match["into"], match["case"]))
     return tuple(rules)
 
 
-def mapped(rules: Sequence[Rule], name: str) -> str | None:
+def map_principal(rules: Sequence[MappingRule], name: str) -> str | None:
     """Apply the first rule that matches *name*. Return None if none does."""
     return next((result for rule in rules if (result := rule.apply(name)) is not None), None)
 

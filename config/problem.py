@@ -8,7 +8,7 @@ _CREDENTIALS = re.compile(r"^(?!file:)(\s*[A-Za-z][\w+.-]*://)?+(?:[^/:@]*:.*|[^
 
 
 @dataclass(frozen=True, slots=True)
-class Problem:
+class SettingProblem:
     """A setting's dotted path, the value given (None omits it from the message), and why it is invalid."""
 
     path: str
@@ -19,12 +19,12 @@ class Problem:
         return f"{self.path}: {self.reason}" if self.given is None else f"{self.path} = {self.given}: {self.reason}"
 
 
-def quoted(given: object) -> str:
+def quote_value(given: object) -> str:
     """Format a value for a message, with the credentials of a URL redacted."""
     if isinstance(given, bool):
         return str(given).lower()
     if isinstance(given, list | tuple):
-        return "[" + ", ".join(map(quoted, given)) + "]"
+        return "[" + ", ".join(map(quote_value, given)) + "]"
     return str(given) if isinstance(given, int | float) else f'"{_redacted(str(given))}"'
 
 

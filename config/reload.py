@@ -7,11 +7,11 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from tierd.config.contradictions import contradictions
+from tierd.config.contradictions import find_conflicts
 from tierd.config.listeners import Endpoint
 from tierd.config.load import SettingsError
 from tierd.config.model import Settings, daemon_settings
-from tierd.config.values import NOT_SET, shown, value_of
+from tierd.config.values import NOT_SET, format_value, get_value
 
 LIVE: Final = (
     "tierd.disk.evict.bytes",
@@ -48,7 +48,7 @@ class Change:
         return f"{self.path}: {self.before} -> {self.after}"
 
 
-def changes(now: Settings, wanted: Settings) -> tuple[Change, ...]:
+def find_changes(now: Settings, wanted: Settings) -> tuple[Change, ...]:
     """Return the differences between the running settings *now* and the reloaded ones."""
     before, after = dict(_all_values(now)), dict(_all_values(wanted))
     unset = (None, NOT_SET)
@@ -59,13 +59,13 @@ def changes(now: Settings, wanted: Settings) -> tuple[Change, ...]:
     )
 
 
-def taken(now: Settings, wanted: Settings) -> Settings:
+def apply_live_settings(now: Settings, wanted: Settings) -> Settings:
     """Return *now* with the live settings of *wanted*. Raise SettingsError if that combination is invalid."""
     settings = now
     for field in daemon_settings():
         if is_live(field.setting.path):
-            settings = _replace_setting(settings, field.attributes, value_of(field, wanted))
-    problems = list(contradictions(settings))
+            settings = _replace_setting(settings, field.attributes, get_value(field, wanted))
+    problems = list(find_conflicts(settings))
     if problems:
         raise SettingsError(problems)
     return settings
@@ -93,5 +93,5 @@ def _all_values(settings: Settings) -> Iterator[tuple[str, tuple[object, str]]]:
 
 def _section_values(section: Settings | Endpoint, prefix: str) -> Iterator[tuple[str, tuple[object, str]]]:
     for field in daemon_settings(type(section)):
-        path, value = field.setting.path, value_of(field, section)
-        yield prefix + (path.removeprefix("listener.") if prefix else path), (value, shown(field, value))
+        path, value = field.setting.path, get_value(field, section)
+        yield prefix + (path.removeprefix("listener.") if prefix else path), (value, format_value(field, value))

@@ -57,7 +57,7 @@ _RANK = {source: rank for rank, source in enumerate(Source)}
 
 
 @dataclass(frozen=True, slots=True)
-class InForce:
+class EffectiveSetting:
     """The effective value of one topic setting as a Kafka-format string, and its source."""
 
     name: str
@@ -122,13 +122,13 @@ class TopicDefaults:
 
     def in_force(
         self, topic: str, created_overrides: Mapping[str, str] = _NO_OVERRIDES, *, adopted: bool = False
-    ) -> list[InForce]:
+    ) -> list[EffectiveSetting]:
         """Return every setting of the topic with its source, in the order of `RULES`."""
         chosen = self._merge_layers(topic, created_overrides, adopted)
         texts = to_texts(self.resolve(topic, created_overrides, adopted=adopted))
         inert = {rule.name for rule in RULES if rule.field is None}
         return [
-            InForce(
+            EffectiveSetting(
                 name,
                 chosen[name][0] if name in chosen and name in inert else text,
                 chosen[name][1] if name in chosen else Source.BUILT_IN,

@@ -5,8 +5,8 @@ from typing import Annotated
 
 from pydantic import SecretStr
 
-from tierd.config.kinds import Choice, Switch, Text
-from tierd.config.places import Place, Secret
+from tierd.config.kinds import Boolean, Choice, Text
+from tierd.config.places import FilePath, Secret
 from tierd.config.section import Section, Setting
 
 NONE, CUSTOMER = "none", "customer"
@@ -33,13 +33,15 @@ class Sse(Section):
     ] = None
     bucket_key: Annotated[
         bool,
-        Setting("remote.s3.sse.kms.bucket.key", Switch(), "With SSE-KMS, use an S3 Bucket Key to reduce KMS requests."),
+        Setting(
+            "remote.s3.sse.kms.bucket.key", Boolean(), "With SSE-KMS, use an S3 Bucket Key to reduce KMS requests."
+        ),
     ] = True
     customer_key_file: Annotated[
         Path | None,
         Setting(
             "remote.s3.sse.customer.key.file",
-            Place(),
+            FilePath(),
             "File with the 32-byte SSE-C key, raw or in base64. The bucket is unreadable without it.",
         ),
     ] = None
@@ -67,7 +69,7 @@ class S3(Section):
     region: Annotated[str | None, Setting("remote.s3.region", Text(), "Region of the bucket.")] = None
     path_style: Annotated[
         bool | None,
-        Setting("remote.s3.path.style", Switch(), "Use path-style URLs. Not set: true if an endpoint is set."),
+        Setting("remote.s3.path.style", Boolean(), "Use path-style URLs. Not set: true if an endpoint is set."),
     ] = None
     profile: Annotated[str | None, Setting("remote.s3.profile", Text(), "AWS profile name.")] = None
     access_key_id: Annotated[str | None, Setting("remote.s3.access.key.id", Text(), "Access key id.")] = None
@@ -77,10 +79,10 @@ class S3(Section):
     session_token: Annotated[
         SecretStr | None, Setting("remote.s3.session.token", Secret(), "Session token of temporary credentials.")
     ] = None
-    ca_bundle: Annotated[Path | None, Setting("remote.s3.ca.bundle", Place(), "PEM file of trusted CAs.")] = None
+    ca_bundle: Annotated[Path | None, Setting("remote.s3.ca.bundle", FilePath(), "PEM file of trusted CAs.")] = None
 
     requester_pays: Annotated[
-        bool, Setting("remote.s3.requester.pays", Switch(), "Accept the charges of a Requester Pays bucket.")
+        bool, Setting("remote.s3.requester.pays", Boolean(), "Accept the charges of a Requester Pays bucket.")
     ] = False
     proxy: Annotated[
         str | None,
@@ -94,7 +96,7 @@ class S3(Section):
         bool,
         Setting(
             "remote.s3.allow.unconditional.writes",
-            Switch(),
+            Boolean(),
             "Use a server that rejects conditional writes (If-None-Match, If-Match). Two instances that write to one "
             "prefix may then overwrite each other's metadata. Watch mode always requires conditional writes.",
         ),

@@ -7,7 +7,7 @@ from pydantic import BaseModel, ConfigDict, GetCoreSchemaHandler
 from pydantic_core import CoreSchema, core_schema
 
 
-class Readable(Protocol):
+class SettingType(Protocol):
     """The interface of a daemon setting's value type. Topic settings need the larger `value_types.ValueType`."""
 
     @property
@@ -23,7 +23,7 @@ class Setting:
     """A field annotation with the setting's path in tierd.toml, value type and description. None means not set."""
 
     path: str
-    kind: Readable
+    kind: SettingType
     doc: str
 
     def __get_pydantic_core_schema__(self, source: Any, handler: GetCoreSchemaHandler) -> CoreSchema:

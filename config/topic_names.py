@@ -8,7 +8,7 @@ KRAFT_LOG = "__cluster_metadata"
 _LEGAL = re.compile(r"[a-zA-Z0-9._-]+")
 
 
-def problem(name: str) -> str | None:
+def find_name_error(name: str) -> str | None:
     """Return why *name* is not a valid topic name, or None if it is valid."""
     if not name:
         return "Topic name is invalid: the empty string is not allowed"

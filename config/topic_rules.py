@@ -7,15 +7,28 @@ field is accepted, stored and reported, but has no effect on a single node.
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from tierd.base.errors import Usage
-from tierd.config.kinds import BYTES, INT_MAX, LONG_MAX, MILLIS, Choice, Kind, Number, Ratio, Switch, Text, Value, Words
+from tierd.base.errors import UsageError
+from tierd.config.kinds import (
+    BYTES,
+    INT_MAX,
+    LONG_MAX,
+    MILLIS,
+    Boolean,
+    Choice,
+    ChoiceSet,
+    Number,
+    Ratio,
+    Text,
+    Value,
+    ValueType,
+)
 from tierd.config.topic import MIB, TopicSettings
 
 SAME_AS_TOTAL = -2
 """As a local retention limit, this value means "the same as the total limit", as in Kafka."""
 
 
-class TopicConfigError(Usage):
+class TopicConfigError(UsageError):
     """A topic setting is unknown or out of range. Clients receive INVALID_CONFIG (40)."""
 
 
@@ -25,7 +38,7 @@ class TopicRule:
     effect."""
 
     name: str
-    kind: Kind
+    kind: ValueType
     doc: str
     field: str | None
     default: Value
@@ -34,13 +47,13 @@ class TopicRule:
     def wire_type(self) -> int:
         """ConfigType of DescribeConfigs: 1 boolean, 2 string, 3 int, 5 long, 6 double, 7 list."""
         match self.kind:
-            case Switch():
+            case Boolean():
                 return 1
             case Number(most=most):
                 return 3 if most <= INT_MAX else 5
             case Ratio():
                 return 6
-            case Words():
+            case ChoiceSet():
                 return 7
             case _:
                 return 2
@@ -49,12 +62,12 @@ class TopicRule:
 _DEFAULTS = TopicSettings()
 
 
-def _rule(name: str, kind: Kind, doc: str) -> TopicRule:
+def _rule(name: str, kind: ValueType, doc: str) -> TopicRule:
     field = name.replace(".", "_")
     return TopicRule(name, kind, doc, field, getattr(_DEFAULTS, field))
 
 
-def _ignored_rule(name: str, kind: Kind, default: Value, doc: str) -> TopicRule:
+def _ignored_rule(name: str, kind: ValueType, default: Value, doc: str) -> TopicRule:
     return TopicRule(name, kind, doc + " Has no effect in tierd.", None, default)
 
 
@@ -67,7 +80,7 @@ _FOREVER_MS = Number(1, unit=MILLIS, none=LONG_MAX)
 RULES: tuple[TopicRule, ...] = (
     _rule(
         "cleanup.policy",
-        Words(("delete", "compact"), none=True),
+        ChoiceSet(("delete", "compact"), none=True),
         "Whether old data is deleted, compacted by key, or both.",
     ),
     _rule(
@@ -117,16 +130,16 @@ RULES: tuple[TopicRule, ...] = (
     ),
     _rule("min.compaction.lag.ms", Number(0, unit=MILLIS), "Minimum time that a record stays uncompacted."),
     _rule("min.insync.replicas", Number(1, INT_MAX), "Replicas required for acks=all. tierd has one."),
-    _rule("preallocate", Switch(), "Preallocate new segment files."),
-    _rule("remote.log.copy.disable", Switch(), "Stop uploading. Uploaded data stays readable."),
+    _rule("preallocate", Boolean(), "Preallocate new segment files."),
+    _rule("remote.log.copy.disable", Boolean(), "Stop uploading. Uploaded data stays readable."),
     _rule(
         "remote.log.delete.on.disable",
-        Switch(),
+        Boolean(),
         "Delete remote data when remote.storage.enable is turned off. Stored, but has no effect yet.",
     ),
     _rule(
         "remote.storage.enable",
-        Switch(),
+        Boolean(),
         "Upload closed segments. Always false for internal topics and without a bucket.",
     ),
     _rule("retention.bytes", _NO_LIMIT_BYTES, "Bytes kept per partition, locally and remotely combined."),
@@ -173,7 +186,7 @@ RULES: tuple[TopicRule, ...] = (
     _ignored_rule("compression.zstd.level", Number(-131072, 22), 3, "zstd level."),
     _ignored_rule("follower.replication.throttled.replicas", Text(), "", "Throttled followers."),
     _ignored_rule("leader.replication.throttled.replicas", Text(), "", "Throttled leaders."),
-    _ignored_rule("unclean.leader.election.enable", Switch(), False, "Let out-of-sync replicas lead."),
+    _ignored_rule("unclean.leader.election.enable", Boolean(), False, "Let out-of-sync replicas lead."),
 )
 
 BY_NAME: Mapping[str, TopicRule] = {rule.name: rule for rule in RULES}

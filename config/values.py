@@ -1,13 +1,13 @@
 """Reads and formats the value of a setting."""
 
-from tierd.config.model import Where
+from tierd.config.model import SettingField
 from tierd.config.places import Secret
 from tierd.config.section import Section
 
 NOT_SET = "not set"
 
 
-def value_of(where: Where, section: Section) -> object:
+def get_value(where: SettingField, section: Section) -> object:
     """Return the setting's value. *section* is the object at which the attribute chain of *where* starts."""
     value: object = section
     for attribute in where.attributes:
@@ -15,7 +15,7 @@ def value_of(where: Where, section: Section) -> object:
     return value
 
 
-def shown(where: Where, value: object) -> str:
+def format_value(where: SettingField, value: object) -> str:
     """Format *value* for display, hiding secrets."""
     if value is None:
         return NOT_SET

@@ -6,8 +6,8 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Annotated, Final
 
-from tierd.config.kinds import BYTES, MILLIS, Choice, Number, Switch
-from tierd.config.places import Addresses, HostPort, Place, Places
+from tierd.config.kinds import BYTES, MILLIS, Boolean, Choice, Number
+from tierd.config.places import Addresses, FilePath, FilePaths, HostPort
 from tierd.config.resolve import LOCAL_ONLY_TOPICS
 from tierd.config.section import Section, Setting
 from tierd.config.topic import HOUR_MS
@@ -72,14 +72,16 @@ class Watch(Section):
         Path | None,
         Setting(
             "watch.kafka.config",
-            Place(),
+            FilePath(),
             "The local Kafka broker's server.properties. It provides the defaults for watch.log.dirs, node.id and "
             "watch.bootstrap.",
         ),
     ] = None
     log_dirs: Annotated[
         tuple[Path, ...],
-        Setting("watch.log.dirs", Places(none=True), "Kafka's log directories (--data). tierd never writes to them."),
+        Setting(
+            "watch.log.dirs", FilePaths(none=True), "Kafka's log directories (--data). tierd never writes to them."
+        ),
     ] = ()
     bootstrap: Annotated[
         tuple[HostPort, ...],
@@ -103,7 +105,7 @@ class Watch(Section):
         bool,
         Setting(
             "watch.compacted",
-            Switch(),
+            Boolean(),
             "Also archive compacted topics. Each segment is uploaded as it was when first seen closed.",
         ),
     ] = False
@@ -121,7 +123,7 @@ class Watch(Section):
         tuple[Path, ...],
         Setting(
             "watch.pin.dir",
-            Places(none=True),
+            FilePaths(none=True),
             "Directories for the hard links: one per log directory, in the same order, outside it and on the same "
             "file system. Not set: <log directory>.tierd-pins.",
         ),
@@ -154,14 +156,14 @@ class Watch(Section):
     ] = 10_000
 
     def wants(self, topic: str) -> bool:
-        return wants(topic, self.include, self.exclude)
+        return is_topic_selected(topic, self.include, self.exclude)
 
     def client_properties(self) -> dict[str, str]:
         """Return the configuration for librdkafka clients."""
         return {"bootstrap.servers": ",".join(map(str, self.bootstrap)), **self.client.values}
 
 
-def wants(topic: str, include: Iterable[str], exclude: Iterable[str]) -> bool:
+def is_topic_selected(topic: str, include: Iterable[str], exclude: Iterable[str]) -> bool:
     """Return whether *topic* is selected by name. Whether it is compacted must be checked with the cluster."""
     return (
         topic not in LOCAL_ONLY_TOPICS

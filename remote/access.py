@@ -11,7 +11,7 @@ import zstandard
 
 from tierd.base.errors import CorruptFile
 from tierd.remote.documents import VERSION, check_version
-from tierd.remote.lines import A_LINE, read_lines, write_lines
+from tierd.remote.lines import MAX_ROWS_PER_LINE, read_lines, write_lines
 
 AclRow = tuple[int, int, str, str, str, int, int]
 """Resource type, pattern type, name, principal, host, operation and permission, with Kafka's numeric codes."""
@@ -46,8 +46,8 @@ def _to_lines(file: AccessFile) -> Iterator[object]:
     yield {"version": VERSION, "taken_ms": file.taken_ms, "enforced": file.enforced, "users": file.users}
     tables: tuple[tuple[str, Sequence[object]], ...] = (("acls", file.acls), ("quotas", file.quotas))
     for name, rows in tables:
-        for start in range(0, len(rows), A_LINE):
-            yield {name: rows[start : start + A_LINE]}
+        for start in range(0, len(rows), MAX_ROWS_PER_LINE):
+            yield {name: rows[start : start + MAX_ROWS_PER_LINE]}
     yield {"rows": len(file.acls) + len(file.quotas)}
 
 

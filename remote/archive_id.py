@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from tierd.base.ids import Uuid
-from tierd.remote.documents import Document, Id
+from tierd.remote.documents import DocumentCodec, Id
 from tierd.remote.errors import NotFound, PreconditionFailed, WrongBucket
 from tierd.remote.keys import Keys
 from tierd.remote.store import ObjectStore
@@ -19,7 +19,7 @@ class Archive:
     """In watch mode, the id of the archived Kafka cluster. None if the archive was created in own mode."""
 
 
-ARCHIVE = Document(Archive)
+ARCHIVE = DocumentCodec(Archive)
 
 
 def read_archive(store: ObjectStore, keys: Keys) -> Archive | None:

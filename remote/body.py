@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from tierd.remote.chunks import ChunkIndex, chunks_over
+from tierd.remote.chunks import ChunkIndex, find_chunks
 from tierd.remote.keyring import KeyRing
 from tierd.remote.manifest import Manifest
 from tierd.remote.ranges import ByteRange
@@ -10,7 +10,7 @@ from tierd.remote.transform import Bytes, Transform
 
 
 @dataclass(frozen=True, slots=True)
-class Body:
+class ChunkDecoder:
     """Maps segment byte ranges to stored chunks and decodes them. See `create_chunk_decoder`."""
 
     chunks: ChunkIndex
@@ -18,13 +18,13 @@ class Body:
 
     def stored_range(self, part: ByteRange) -> ByteRange:
         """Return the range of the `.log` object whose chunks contain the non-empty segment range *part*."""
-        chunks = chunks_over(self.chunks, part.start, part.stop)
+        chunks = find_chunks(self.chunks, part.start, part.stop)
         return ByteRange(chunks[0].stored.start, chunks[-1].stored.stop)
 
     def restore(self, raw: Bytes, part: ByteRange, where: str) -> bytearray:
         """Decode the segment range *part* from *raw*, the bytes of its `stored_range`. Raise CorruptFile."""
         view, result = memoryview(raw), bytearray(part.length)
-        chunks = chunks_over(self.chunks, part.start, part.stop)
+        chunks = find_chunks(self.chunks, part.start, part.stop)
         begin = chunks[0].stored.start
         for chunk in chunks:
             original, stored = chunk.original, chunk.stored
@@ -38,7 +38,7 @@ class Body:
         return result
 
 
-def body_of(manifest: Manifest, ring: KeyRing, where: str) -> Body:
+def create_chunk_decoder(manifest: Manifest, ring: KeyRing, where: str) -> ChunkDecoder:
     """*where* is the manifest's key. Raise KeyMissing, or CorruptFile if the data key cannot be unwrapped."""
     secret = None if manifest.encryption is None else ring.open(manifest.encryption, where)
-    return Body(manifest.chunks, Transform(manifest.compressed, secret))
+    return ChunkDecoder(manifest.chunks, Transform(manifest.compressed, secret))

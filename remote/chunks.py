@@ -100,7 +100,7 @@ def plain_chunks(file_bytes: int, chunk_bytes: int = DEFAULT_CHUNK_BYTES) -> Fix
     )
 
 
-def sealed_chunks(file_bytes: int, chunk_bytes: int, more_bytes: int) -> FixedChunks:
+def encrypted_chunks(file_bytes: int, chunk_bytes: int, more_bytes: int) -> FixedChunks:
     """Return the chunk index of an encrypted, uncompressed segment. Encryption adds *more_bytes* to each chunk."""
     plain = plain_chunks(file_bytes, chunk_bytes)
     return replace(
@@ -116,7 +116,7 @@ def variable_chunks(file_bytes: int, chunk_bytes: int, sizes: tuple[int, ...]) -
     )
 
 
-def chunks_over(index: ChunkIndex, start: int, stop: int) -> list[Chunk]:
+def find_chunks(index: ChunkIndex, start: int, stop: int) -> list[Chunk]:
     """Return the chunks that contain segment bytes [start, stop), in order. *stop* may be beyond the segment's end."""
     stop = min(stop, index.original_file_bytes)
     if start >= stop:

@@ -18,7 +18,7 @@ from tierd.remote.store import ObjectInfo, ObjectStore
 T = TypeVar("T")
 VERSION = 1
 
-OnRotten = Callable[[bytes, str], None]
+OnCorrupt = Callable[[bytes, str], None]
 """Called with the bytes of an object that cannot be parsed, and the error. If it returns, the object may be
 replaced."""
 
@@ -46,7 +46,7 @@ Id = Annotated[
 """A Uuid field of a document."""
 
 
-class Document(Generic[T]):
+class DocumentCodec(Generic[T]):
     """Encodes, parses, reads and writes one type of document."""
 
     def __init__(self, shape: type[T]) -> None:
@@ -84,7 +84,7 @@ class Document(Generic[T]):
         info, raw = store.get_with_info(key)
         return self.parse(raw, key), info.etag
 
-    def now(self, store: ObjectStore, key: str, on_rotten: OnRotten | None) -> tuple[T | None, str | None]:
+    def now(self, store: ObjectStore, key: str, on_rotten: OnCorrupt | None) -> tuple[T | None, str | None]:
         """Return the current document and its ETag, or (None, None) if the object does not exist.
 
         For a corrupt object, call *on_rotten* and return (None, ETag), or raise CorruptFile if *on_rotten* is None.

@@ -12,7 +12,6 @@ __all__ = [
     "BucketMissing",
     "ClaimLost",
     "ConditionalWritesRejected",
-    "Damaged",
     "EpochTaken",
     "KeyMissing",
     "NotFound",
@@ -21,6 +20,7 @@ __all__ = [
     "RemoteUnavailable",
     "RequestRefused",
     "Throttled",
+    "TransferCorrupted",
     "WrongBucket",
 ]
 
@@ -84,7 +84,7 @@ class BucketFull(RemoteUnavailable):
     """The bucket is at its quota, or its disk is full. Writes succeed again once there is space; deletes still work."""
 
 
-class Damaged(RemoteUnavailable):
+class TransferCorrupted(RemoteUnavailable):
     """The checksum or length of the transferred data is wrong. Upload or download it again."""
 
 

@@ -10,11 +10,11 @@ from typing import Protocol, runtime_checkable
 from tierd.config.s3 import FROZEN
 from tierd.remote.readonly import ReadOnlyStore
 from tierd.remote.store import ObjectStore
-from tierd.remote.watched import WatchedStore
+from tierd.remote.watched import MonitoredStore
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Rule:
+class LifecycleRule:
     """The relevant parts of an enabled lifecycle rule."""
 
     name: str
@@ -30,14 +30,14 @@ class Rule:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class BucketFacts:
+class BucketConfig:
     """The bucket's configuration. A field is None if the server does not support it or denies access (see `unread`)."""
 
     versioning: str | None = None
     """`Enabled`, `Suspended`, or "" if versioning was never enabled."""
     lock: str | None = None
     """A description of the default Object Lock retention, or "" if there is none."""
-    rules: tuple[Rule, ...] | None = None
+    rules: tuple[LifecycleRule, ...] | None = None
     unread: tuple[str, ...] = ()
     """The permissions that were missing to read the configuration."""
     expires_uploads: bool = False
@@ -45,29 +45,29 @@ class BucketFacts:
 
 
 @runtime_checkable
-class FactStore(Protocol):
+class BucketConfigSource(Protocol):
     """A store that can read its bucket's configuration."""
 
-    def facts(self) -> BucketFacts:
+    def facts(self) -> BucketConfig:
         """Raise RemoteUnavailable if the request fails."""
 
 
-def facts_of(store: ObjectStore) -> BucketFacts | None:
+def read_bucket_config(store: ObjectStore) -> BucketConfig | None:
     """Return None if the backend has no bucket configuration. Raise RemoteUnavailable."""
-    while isinstance(store, WatchedStore | ReadOnlyStore):
+    while isinstance(store, MonitoredStore | ReadOnlyStore):
         store = store.plain
-    return store.facts() if isinstance(store, FactStore) else None
+    return store.facts() if isinstance(store, BucketConfigSource) else None
 
 
-def warnings(facts: BucketFacts, prefix: str) -> list[str]:
+def bucket_warnings(facts: BucketConfig, prefix: str) -> list[str]:
     """Return all warnings for the archive under the key prefix *prefix*."""
-    lines = [*traps(facts, prefix), *_upload_warnings(facts, prefix), *_versioning_warnings(facts, prefix)]
+    lines = [*lifecycle_warnings(facts, prefix), *_upload_warnings(facts, prefix), *_versioning_warnings(facts, prefix)]
     if facts.unread:
         lines.append(f"cannot check the bucket configuration without these permissions: {', '.join(facts.unread)}")
     return lines
 
 
-def traps(facts: BucketFacts, prefix: str) -> Iterator[str]:
+def lifecycle_warnings(facts: BucketConfig, prefix: str) -> Iterator[str]:
     """Yield the warnings that also concern readers: lifecycle rules that delete objects or change their class."""
     for rule in facts.rules or ():
         if rule.tagged or not (rule.prefix.startswith(prefix) or prefix.startswith(rule.prefix)):
@@ -85,7 +85,7 @@ def traps(facts: BucketFacts, prefix: str) -> Iterator[str]:
             yield f"{name} moves objects of this archive to {', '.join(rule.moves_to)}: reads of old data cost more"
 
 
-def _upload_warnings(facts: BucketFacts, prefix: str) -> Iterator[str]:
+def _upload_warnings(facts: BucketConfig, prefix: str) -> Iterator[str]:
     if facts.rules is None or facts.expires_uploads:
         return
     if not any(_covers(rule, prefix) and rule.aborts_uploads for rule in facts.rules):
@@ -95,11 +95,11 @@ def _upload_warnings(facts: BucketFacts, prefix: str) -> Iterator[str]:
         )
 
 
-def _covers(rule: Rule, prefix: str) -> bool:
+def _covers(rule: LifecycleRule, prefix: str) -> bool:
     return not rule.tagged and prefix.startswith(rule.prefix)
 
 
-def _versioning_warnings(facts: BucketFacts, prefix: str) -> Iterator[str]:
+def _versioning_warnings(facts: BucketConfig, prefix: str) -> Iterator[str]:
     if facts.versioning in ("Enabled", "Suspended"):
         expires = any(_covers(rule, prefix) and rule.old_versions_go for rule in facts.rules or ())
         yield f"versioning is {facts.versioning.lower()}: deleted and replaced objects remain as old versions " + (

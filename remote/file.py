@@ -17,18 +17,18 @@ from typing_extensions import Buffer
 from tierd.base.clock import Clock
 from tierd.base.disk import Disk
 from tierd.remote import crc, file_upload
-from tierd.remote.errors import AccessRefused, Damaged, NotFound, PreconditionFailed, RequestRefused
-from tierd.remote.file_disk import Folders, mapped
+from tierd.remote.errors import AccessRefused, NotFound, PreconditionFailed, RequestRefused, TransferCorrupted
+from tierd.remote.file_disk import BucketDirectory, map_os_errors
 from tierd.remote.file_meta import (
-    Meta,
-    belongs,
+    ObjectMeta,
     content_etag,
     file_crc,
+    is_meta_current,
     load_meta,
     parse_content_etag,
     stat_etag,
 )
-from tierd.remote.file_names import children
+from tierd.remote.file_names import list_children
 from tierd.remote.file_upload import FileUpload
 from tierd.remote.keys import OWN_FOLDER, Keys
 from tierd.remote.store import PART_BYTES, PIECE_BYTES, DeleteOutcome, ObjectInfo, UploadInfo
@@ -41,7 +41,7 @@ class FileStore:
     """A directory used as a bucket. *root* is created by the first write."""
 
     def __init__(self, root: Path, *, disk: Disk, clock: Clock) -> None:
-        self._folders = Folders(root, disk, clock)
+        self._folders = BucketDirectory(root, disk, clock)
         self._clock = clock
         self._crc_of = functools.lru_cache(maxsize=4096)(_crc_of_version)
 
@@ -56,10 +56,10 @@ class FileStore:
         if_match: str | None = None,
     ) -> ObjectInfo:
         if crc.crc32c(data) != crc32c:
-            raise Damaged(f"{key}: the data to upload does not match its CRC-32C")
+            raise TransferCorrupted(f"{key}: the data to upload does not match its CRC-32C")
         path = self._folders.data(key)
         self._folders.check_there()
-        with mapped(key), self._folders.locked(key):
+        with map_os_errors(key), self._folders.locked(key):
             self._check_conditions(key, path, if_none_match=if_none_match, if_match=if_match)
             tmp = self._folders.new_tmp()
             try:
@@ -71,7 +71,7 @@ class FileStore:
     def name(self, key: str, tmp: Path, crc32c: int, metadata: Mapping[str, str] | None) -> ObjectInfo:
         """Turn the durable file *tmp* into the object, writing its meta file first. The key's lock must be held."""
         stat = tmp.stat()
-        meta = Meta(
+        meta = ObjectMeta(
             crc32c=crc32c,
             size=stat.st_size,
             mtime_ns=stat.st_mtime_ns,
@@ -96,37 +96,37 @@ class FileStore:
         expected = parse_content_etag(etag)
         return expected is not None and expected == (self._crc_of(path, stat.st_mtime_ns, stat.st_size), stat.st_size)
 
-    def _load_current_meta(self, key: str, path: Path, stat: os.stat_result) -> Meta | None:
+    def _load_current_meta(self, key: str, path: Path, stat: os.stat_result) -> ObjectMeta | None:
         meta = load_meta(self._folders.meta(key))
-        return meta if meta is not None and belongs(meta, stat, path) else None
+        return meta if meta is not None and is_meta_current(meta, stat, path) else None
 
     def begin_upload(
         self, key: str, metadata: Mapping[str, str] | None = None, *, part_bytes: int = PART_BYTES
     ) -> FileUpload:
         self._folders.data(key)
         self._folders.check_there()
-        with mapped(key):
-            return file_upload.begin(
+        with map_os_errors(key):
+            return file_upload.create_upload(
                 self._folders, self.name, key, metadata or {}, part_bytes, started_ms=self._clock.now_ms()
             )
 
     def get(self, key: str, start: int | None = None, stop: int | None = None, *, if_match: str | None = None) -> bytes:
         path = self._existing_path(key)
-        with mapped(key), path.open("rb", buffering=0) as file:
+        with map_os_errors(key), path.open("rb", buffering=0) as file:
             first, length = self._resolve_range(key, path, file.fileno(), start, stop, if_match)
             body = _pread_all(file.fileno(), length, first)
         if len(body) != length:
-            raise Damaged(f"{key}: read {len(body)} of {length} bytes at position {first}")
+            raise TransferCorrupted(f"{key}: read {len(body)} of {length} bytes at position {first}")
         return body
 
     def pieces(
         self, key: str, start: int, stop: int, use: Callable[[Iterator[bytes]], T], *, if_match: str | None = None
     ) -> T:
         path = self._existing_path(key)
-        with mapped(key):
+        with map_os_errors(key):
             file = path.open("rb", buffering=0)
         with file:
-            with mapped(key):
+            with map_os_errors(key):
                 first, length = self._resolve_range(key, path, file.fileno(), start, stop, if_match)
             return use(_read_pieces(key, file.fileno(), first, length))
 
@@ -144,7 +144,7 @@ class FileStore:
 
     def get_with_info(self, key: str) -> tuple[ObjectInfo, bytes]:
         path = self._existing_path(key)
-        with mapped(key):
+        with map_os_errors(key):
             for _ in range(_READ_TRIES):
                 with path.open("rb", buffering=0) as file:
                     stat = os.fstat(file.fileno())
@@ -159,7 +159,7 @@ class FileStore:
 
     def head(self, key: str) -> ObjectInfo:
         path = self._existing_path(key)
-        with mapped(key):
+        with map_os_errors(key):
             return self._describe(key, path)
 
     def _describe(self, key: str, path: Path) -> ObjectInfo:
@@ -172,7 +172,7 @@ class FileStore:
             path = self._folders.data(key)
         except RequestRefused as error:
             raise NotFound(key) from error
-        with mapped(key):
+        with map_os_errors(key):
             if not _is_file(path):
                 raise NotFound(key)
         return path
@@ -180,7 +180,7 @@ class FileStore:
     def list(self, prefix: str, start_after: str | None = None) -> Iterator[ObjectInfo]:
         for key, path in self._walk(prefix, start_after or ""):
             try:
-                with mapped(key):
+                with map_os_errors(key):
                     info = self._describe(key, path)
             except NotFound:
                 continue  # deleted during the listing
@@ -193,7 +193,7 @@ class FileStore:
             start = self._folders.data(folder[:-1]) if folder else self._folders.root
         except RequestRefused:
             return
-        with mapped(prefix):
+        with map_os_errors(prefix):
             yield from _walk_files(str(start), folder, prefix, after)
         self._folders.check_there()  # if the file system was unmounted meanwhile, the listing is incomplete
 
@@ -209,7 +209,7 @@ class FileStore:
         self._folders.check_there()
         touched: set[Path] = set()
         outcomes = tuple(self._delete_key(key, touched) for key in keys)
-        with mapped("delete"):
+        with map_os_errors("delete"):
             self._folders.settle(touched)
         return outcomes
 
@@ -219,7 +219,7 @@ class FileStore:
         except RequestRefused:
             return DeleteOutcome(key, None)  # such a key was never stored
         try:
-            with mapped(key), self._folders.locked(key):
+            with map_os_errors(key), self._folders.locked(key):
                 if not data.is_dir():
                     self._folders.remove(data)
                     self._folders.remove(meta)
@@ -229,12 +229,12 @@ class FileStore:
         return DeleteOutcome(key, None)
 
     def list_uploads(self, prefix: str) -> Iterator[UploadInfo]:
-        with mapped(prefix):
-            yield from file_upload.begun(self._folders, prefix)
+        with map_os_errors(prefix):
+            yield from file_upload.find_uploads(self._folders, prefix)
 
     def abort_upload(self, key: str, upload_id: str) -> None:
-        with mapped(key):
-            file_upload.drop(self._folders, upload_id)
+        with map_os_errors(key):
+            file_upload.remove_upload(self._folders, upload_id)
 
     def now_ms(self) -> int | None:
         return self._clock.now_ms()
@@ -243,7 +243,7 @@ class FileStore:
         """There is nothing to release."""
 
 
-def _object_info(key: str, stat: os.stat_result, meta: Meta | None) -> ObjectInfo:
+def _object_info(key: str, stat: os.stat_result, meta: ObjectMeta | None) -> ObjectInfo:
     return ObjectInfo(
         key=key,
         size=stat.st_size,
@@ -283,16 +283,16 @@ def _read_pieces(key: str, fd: int, first: int, total_bytes: int) -> Iterator[by
     stop = first + total_bytes
     for position in range(first, stop, PIECE_BYTES):
         length = min(PIECE_BYTES, stop - position)
-        with mapped(key):
+        with map_os_errors(key):
             piece = _pread_all(fd, length, position)
         if len(piece) != length:
-            raise Damaged(f"{key}: read {len(piece)} of {length} bytes at position {position}")
+            raise TransferCorrupted(f"{key}: read {len(piece)} of {length} bytes at position {position}")
         yield piece
 
 
 def _walk_files(folder: str, key: str, prefix: str, after: str) -> Iterator[tuple[str, Path]]:
     """Yield in order the keys under *folder*, whose own key is *key*, that start with *prefix* and follow *after*."""
-    for name, path in children(folder, top=not key):
+    for name, path in list_children(folder, top=not key):
         full = key + name
         if not name.endswith("/"):
             if full.startswith(prefix) and full > after:

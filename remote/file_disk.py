@@ -15,7 +15,7 @@ from tierd.base.disk import Disk
 from tierd.base.errors import DiskFull
 from tierd.remote import crc
 from tierd.remote.errors import AccessRefused, BucketFull, BucketMissing, NotFound, RemoteUnavailable, RequestRefused
-from tierd.remote.file_meta import Meta, encode_meta
+from tierd.remote.file_meta import ObjectMeta, encode_meta
 from tierd.remote.file_names import META_FOLDER, locate, path_parts
 
 _LOCKS = 64
@@ -24,7 +24,7 @@ _TMP_AGE_MS = 86_400_000
 
 
 @contextmanager
-def mapped(key: str) -> Iterator[None]:
+def map_os_errors(key: str) -> Iterator[None]:
     """Convert OSErrors to the errors of `ObjectStore`."""
     try:
         yield
@@ -49,7 +49,7 @@ def _describe(key: str, error: OSError) -> str:
     return f"{error.filename or key or 'the bucket directory'}: {error.strerror or error}"
 
 
-class Folders:
+class BucketDirectory:
     """Paths, locks and durable writes in the bucket's directory. Safe for several threads and processes."""
 
     def __init__(self, root: Path, disk: Disk, clock: Clock) -> None:
@@ -63,7 +63,7 @@ class Folders:
         self._swept = False
 
     def data(self, key: str) -> Path:
-        with mapped(key):
+        with map_os_errors(key):
             return locate(self.root, key)
 
     def meta(self, key: str) -> Path:
@@ -74,7 +74,7 @@ class Folders:
         """Raise BucketMissing if the bucket has disappeared, so that an unmounted disk is not taken for an empty
         bucket."""
         seen = self._has_existed  # read before the check, because another thread may be creating the directory
-        with mapped(str(self.root)):
+        with map_os_errors(str(self.root)):
             exists = (self.root / META_FOLDER).is_dir()
         if seen and not exists:
             raise self._missing_error()
@@ -146,7 +146,7 @@ class Folders:
         self.disk.write_new(tmp, data)
         self.disk.fsync_file(tmp)
 
-    def write_meta(self, key: str, meta: Meta) -> None:
+    def write_meta(self, key: str, meta: ObjectMeta) -> None:
         tmp = self.new_tmp()  # not next to the meta file, where nothing would clean it up after a crash
         try:
             self.write_tmp(tmp, encode_meta(meta))

@@ -18,7 +18,7 @@ _READ_BYTES = 1024 * 1024
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Meta:
+class ObjectMeta:
     crc32c: int
     size: int
     mtime_ns: int
@@ -48,15 +48,15 @@ def parse_content_etag(etag: str) -> tuple[int, int] | None:
         return None
 
 
-def encode_meta(meta: Meta) -> bytes:
+def encode_meta(meta: ObjectMeta) -> bytes:
     return json.dumps(asdict(meta), separators=(",", ":")).encode()
 
 
-def load_meta(path: Path) -> Meta | None:
+def load_meta(path: Path) -> ObjectMeta | None:
     """Return None if the file is missing or invalid."""
     try:
         raw = json.loads(path.read_bytes())
-        return Meta(
+        return ObjectMeta(
             crc32c=int(raw["crc32c"]),
             size=int(raw["size"]),
             mtime_ns=int(raw["mtime_ns"]),
@@ -66,7 +66,7 @@ def load_meta(path: Path) -> Meta | None:
         return None
 
 
-def belongs(meta: Meta, facts: os.stat_result, path: Path) -> bool:
+def is_meta_current(meta: ObjectMeta, facts: os.stat_result, path: Path) -> bool:
     """Return whether *meta* describes the content of *path*, whose stat result is *facts*. May read a small file."""
     if meta.size != facts.st_size:
         return False

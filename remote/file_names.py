@@ -11,13 +11,13 @@ from pathlib import Path
 
 from tierd.remote.errors import RequestRefused
 
-PIECE_BYTES = 240
-MORE = "~"
+NAME_PIECE_BYTES = 240
+CONTINUATION_MARK = "~"
 META_FOLDER = ".tierd-meta"
 _SKIPPED = frozenset({META_FOLDER, "lost+found", ".snapshot", ".snapshots", ".zfs"})
 """Top-level folders without objects: tierd's own, and those that file systems create at a mount point."""
 _NAME_MAX_BYTES = 255
-_CUT_BYTES = PIECE_BYTES + len(MORE)
+_CUT_BYTES = NAME_PIECE_BYTES + len(CONTINUATION_MARK)
 
 
 def path_parts(key: str) -> list[str]:
@@ -38,24 +38,24 @@ def locate(root: Path, key: str) -> Path:
         return root.joinpath(*parts)
     for part in key.split("/"):
         cut = root.joinpath(*_split_name(part))
-        may_be_uncut = PIECE_BYTES < len(os.fsencode(part)) <= _NAME_MAX_BYTES
+        may_be_uncut = NAME_PIECE_BYTES < len(os.fsencode(part)) <= _NAME_MAX_BYTES
         root = root / part if may_be_uncut and not cut.exists() and (root / part).exists() else cut
     return root
 
 
 def _is_invalid_name(part: str) -> bool:
-    return part in ("", ".", "..") or part.endswith(MORE) or "\0" in part
+    return part in ("", ".", "..") or part.endswith(CONTINUATION_MARK) or "\0" in part
 
 
 def _split_name(part: str) -> Iterator[str]:
     raw = os.fsencode(part)
-    while len(raw) > PIECE_BYTES:
-        yield os.fsdecode(raw[:PIECE_BYTES]) + MORE
-        raw = raw[PIECE_BYTES:]
+    while len(raw) > NAME_PIECE_BYTES:
+        yield os.fsdecode(raw[:NAME_PIECE_BYTES]) + CONTINUATION_MARK
+        raw = raw[NAME_PIECE_BYTES:]
     yield os.fsdecode(raw)
 
 
-def children(folder: str, *, top: bool) -> list[tuple[str, str]]:
+def list_children(folder: str, *, top: bool) -> list[tuple[str, str]]:
     """Return (name, path) of the entries in *folder*, in key order, or [] if the folder does not exist.
 
     Folder names end in "/", and split names are rejoined. *top* is true for the bucket's root, where reserved folders
@@ -70,9 +70,9 @@ def children(folder: str, *, top: bool) -> list[tuple[str, str]]:
         return []
     named: list[tuple[str, str]] = []
     for name, is_folder, path in listed:
-        if not name.endswith(MORE):
+        if not name.endswith(CONTINUATION_MARK):
             named.append((name + "/" if is_folder else name, path))
         elif is_folder and len(os.fsencode(name)) == _CUT_BYTES:
-            start = os.fsencode(name)[:PIECE_BYTES]
-            named += ((os.fsdecode(start + os.fsencode(rest)), at) for rest, at in children(path, top=False))
+            start = os.fsencode(name)[:NAME_PIECE_BYTES]
+            named += ((os.fsdecode(start + os.fsencode(rest)), at) for rest, at in list_children(path, top=False))
     return sorted(named)

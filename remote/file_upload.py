@@ -10,16 +10,22 @@ from pathlib import Path
 from typing_extensions import Buffer
 
 from tierd.remote import crc
-from tierd.remote.errors import Damaged, NotFound, RequestRefused
-from tierd.remote.file_disk import Folders, mapped
+from tierd.remote.errors import NotFound, RequestRefused, TransferCorrupted
+from tierd.remote.file_disk import BucketDirectory, map_os_errors
 from tierd.remote.store import ObjectInfo, UploadInfo
 
-Name = Callable[[str, Path, int, Mapping[str, str]], ObjectInfo]
+CommitObject = Callable[[str, Path, int, Mapping[str, str]], ObjectInfo]
 """Turns a durable file into an object: `FileStore.name`."""
 
 
-def begin(
-    folders: Folders, name: Name, key: str, metadata: Mapping[str, str], part_bytes: int, *, started_ms: int
+def create_upload(
+    folders: BucketDirectory,
+    name: CommitObject,
+    key: str,
+    metadata: Mapping[str, str],
+    part_bytes: int,
+    *,
+    started_ms: int,
 ) -> "FileUpload":
     folder = folders.uploads / secrets.token_hex(12)
     folders.make_folder(folder)
@@ -29,7 +35,7 @@ def begin(
     return FileUpload(folders, name, folder, key, metadata, part_bytes)
 
 
-def begun(folders: Folders, prefix: str) -> Iterator[UploadInfo]:
+def find_uploads(folders: BucketDirectory, prefix: str) -> Iterator[UploadInfo]:
     """Yield the uploads in progress. One whose creation was interrupted by a crash has no key and is skipped."""
     if not folders.uploads.is_dir():
         return
@@ -40,7 +46,7 @@ def begun(folders: Folders, prefix: str) -> Iterator[UploadInfo]:
                 yield UploadInfo(info["key"], folder.name, int(info["started_ms"]))
 
 
-def drop(folders: Folders, upload_id: str) -> None:
+def remove_upload(folders: BucketDirectory, upload_id: str) -> None:
     """Remove the upload's folder if it exists."""
     folder = folders.uploads / upload_id
     if folder.parent != folders.uploads:
@@ -55,7 +61,13 @@ class FileUpload:
     """Writes each part at position `(number - 1) * part_bytes` of one file, and renames that file on completion."""
 
     def __init__(
-        self, folders: Folders, name: Name, folder: Path, key: str, metadata: Mapping[str, str], part_bytes: int
+        self,
+        folders: BucketDirectory,
+        name: CommitObject,
+        folder: Path,
+        key: str,
+        metadata: Mapping[str, str],
+        part_bytes: int,
     ) -> None:
         self.key = key
         self.upload_id = folder.name
@@ -71,10 +83,10 @@ class FileUpload:
     def put_part(self, number: int, data: Buffer, *, crc32c: int) -> None:
         view = memoryview(data).cast("B")
         if crc.crc32c(view) != crc32c:
-            raise Damaged(f"{self.key}: part {number} does not match its CRC-32C")
+            raise TransferCorrupted(f"{self.key}: part {number} does not match its CRC-32C")
         if number < 1 or len(view) > self._part_bytes:
             raise RequestRefused(self.key, "InvalidPart", f"invalid part number {number} or size {len(view)}")
-        with mapped(self.key):
+        with map_os_errors(self.key):
             file = self._folders.disk.open(self._file)  # a separate descriptor, because other threads write other parts
             try:
                 file.pwrite(view, (number - 1) * self._part_bytes)
@@ -93,13 +105,13 @@ class FileUpload:
             raise RequestRefused(
                 self.key, "InvalidPart", "parts are missing, or a part other than the last is too short"
             )
-        with mapped(self.key), self._folders.locked(self.key):
+        with map_os_errors(self.key), self._folders.locked(self.key):
             try:
                 self._truncate_and_sync(sum(size for _, size in parts))
             except FileNotFoundError as error:
                 raise NotFound(f"{self.key} (upload {self.upload_id})") from error
             self._done = self._commit(self.key, self._file, crc.combine_all(parts), self._metadata)
-            drop(self._folders, self.upload_id)
+            remove_upload(self._folders, self.upload_id)
         return self._done
 
     def _truncate_and_sync(self, size: int) -> None:
@@ -111,5 +123,5 @@ class FileUpload:
             file.close()
 
     def abort(self) -> None:
-        with mapped(self.key):
-            drop(self._folders, self.upload_id)
+        with map_os_errors(self.key):
+            remove_upload(self._folders, self.upload_id)

@@ -6,10 +6,10 @@ from enum import StrEnum
 from typing import Protocol, runtime_checkable
 
 from tierd.remote.store import ObjectStore
-from tierd.remote.watched import WatchedStore
+from tierd.remote.watched import MonitoredStore
 
 
-class Thaw(StrEnum):
+class GlacierState(StrEnum):
     """Whether an object is readable, needs a restore, or is being restored."""
 
     READABLE = "readable"
@@ -18,7 +18,7 @@ class Thaw(StrEnum):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Cold:
+class ColdObject:
     """A listed object whose storage class may require a restore."""
 
     key: str
@@ -27,21 +27,21 @@ class Cold:
 
 
 @dataclass(frozen=True, slots=True)
-class Thawing:
-    state: Thaw
+class GlacierStatus:
+    state: GlacierState
     storage_class: str
     deep_tier: bool = False
     """It is in the Deep Archive Access tier of Intelligent-Tiering."""
 
 
 @runtime_checkable
-class FreezingStore(Protocol):
+class GlacierStore(Protocol):
     """A store that has archive storage classes."""
 
-    def list_cold(self, prefix: str) -> Iterator[Cold]:
+    def list_cold(self, prefix: str) -> Iterator[ColdObject]:
         """Yield the objects in such classes, whether restored or not. Raise RemoteUnavailable."""
 
-    def thawing(self, key: str) -> Thawing:
+    def thawing(self, key: str) -> GlacierStatus:
         """Return the object's restore status. Raise NotFound or RemoteUnavailable."""
 
     def thaw(self, key: str, storage_class: str, days: int, tier: str) -> None:
@@ -51,7 +51,7 @@ class FreezingStore(Protocol):
         """
 
 
-def freezing(store: ObjectStore) -> FreezingStore | None:
+def as_glacier_store(store: ObjectStore) -> GlacierStore | None:
     """Return the backend of *store* if it has archive storage classes, otherwise None."""
-    plain = store.plain if isinstance(store, WatchedStore) else store
-    return plain if isinstance(plain, FreezingStore) else None
+    plain = store.plain if isinstance(store, MonitoredStore) else store
+    return plain if isinstance(plain, GlacierStore) else None

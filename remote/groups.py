@@ -13,7 +13,7 @@ import zstandard
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
 from tierd.remote.documents import VERSION, check_version
-from tierd.remote.lines import A_LINE, read_lines, write_lines
+from tierd.remote.lines import MAX_ROWS_PER_LINE, read_lines, write_lines
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,8 +58,8 @@ def _to_lines(taken_ms: int, groups: Iterable[GroupOffsets]) -> Iterator[object]
     yield {"version": VERSION, "taken_ms": taken_ms}
     count = 0
     for group in groups:
-        for start in range(0, len(group.offsets), A_LINE):
-            part = group.offsets[start : start + A_LINE]
+        for start in range(0, len(group.offsets), MAX_ROWS_PER_LINE):
+            part = group.offsets[start : start + MAX_ROWS_PER_LINE]
             yield {"group": group.group, "offsets": [_to_row(offset) for offset in part]}
             count += len(part)
     yield {"offsets": count}

@@ -12,11 +12,11 @@ from dataclasses import dataclass, field, replace
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
 from tierd.remote.crc import crc32c
-from tierd.remote.documents import Document, Id, NewerFormat, OnRotten
+from tierd.remote.documents import DocumentCodec, Id, NewerFormat, OnCorrupt
 from tierd.remote.errors import ClaimLost, NotFound, PreconditionFailed, RemoteUnavailable
 from tierd.remote.keys import HeadKey, Keys
 from tierd.remote.manifest import EpochStart
-from tierd.remote.pages import HeadEntry, Page, by_page, fold, parse_page
+from tierd.remote.pages import HeadEntry, Page, group_by_page, paginate, parse_page
 from tierd.remote.store import ObjectStore
 
 _TRIES = 5
@@ -83,7 +83,7 @@ class StoredHead:
     etag: str
 
 
-HEAD = Document(Head)
+HEAD = DocumentCodec(Head)
 
 
 def read_head(store: ObjectStore, keys: Keys, topic: str, topic_id: Uuid, partition: int) -> StoredHead | None:
@@ -92,14 +92,14 @@ def read_head(store: ObjectStore, keys: Keys, topic: str, topic_id: Uuid, partit
 
 
 def load_head(
-    store: ObjectStore, keys: Keys, key: str, on_rotten: OnRotten | None = None, before: Head | None = None
+    store: ObjectStore, keys: Keys, key: str, on_rotten: OnCorrupt | None = None, before: Head | None = None
 ) -> tuple[Head | None, str | None]:
     """Read a head like `DocumentCodec.now`, and add the entries of its pages.
 
     Pages that the earlier head *before* had are not read again. A missing or corrupt page makes the head corrupt.
     """
     head, etag = HEAD.now(store, key, on_rotten)
-    known = {} if before is None else by_page(before.entries, before.pages)
+    known = {} if before is None else group_by_page(before.entries, before.pages)
     while head is not None and head.pages:
         try:
             older = [entry for page in head.pages for entry in known.get(page) or _read_page(store, keys, head, page)]
@@ -127,7 +127,7 @@ def _read_page(store: ObjectStore, keys: Keys, head: Head, page: Page) -> tuple[
 
 
 def _write_pages(store: ObjectStore, keys: Keys, head: Head, old: Sequence[Page]) -> Iterator[Page]:
-    for page, raw in fold(head.entries, old, lambda: Uuid(os.urandom(16))):
+    for page, raw in paginate(head.entries, old, lambda: Uuid(os.urandom(16))):
         if raw is not None:
             store.put(_page_key(keys, head, page), raw, crc32c=crc32c(raw))
         yield page
@@ -146,7 +146,7 @@ def update_head(
     topic_id: Uuid,
     partition: int,
     known: StoredHead | None = None,
-    on_rotten: OnRotten | None = None,
+    on_rotten: OnCorrupt | None = None,
 ) -> StoredHead:
     """Store `change(current head)` by compare-and-swap, and return the stored head. *change* may run several times.
 

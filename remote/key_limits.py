@@ -8,7 +8,7 @@ import secrets
 from tierd.base.ids import ID_CHARS
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import RequestRefused
-from tierd.remote.keys import PROBE, Keys
+from tierd.remote.keys import PROBE_PREFIX, Keys
 from tierd.remote.store import ObjectStore
 
 MAX_COMPONENT_BYTES = 255
@@ -35,7 +35,7 @@ def check_topic_name(store: ObjectStore, keys: Keys, topic: str) -> str | None:
     """
     if len(topic) <= MAX_PORTABLE_TOPIC_CHARS:
         return None
-    key = keys.own_folder + f"{PROBE}{secrets.token_hex(8)}".ljust(len(topic) + _ADDED_BYTES, "x")
+    key = keys.own_folder + f"{PROBE_PREFIX}{secrets.token_hex(8)}".ljust(len(topic) + _ADDED_BYTES, "x")
     try:
         store.put(key, b"", crc32c=crc32c(b""))
     except RequestRefused as error:

@@ -17,8 +17,8 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from tierd.base.errors import CorruptFile, StartRefused
 from tierd.remote import oaep
 from tierd.remote.errors import KeyMissing
-from tierd.remote.manifest import Encryption
-from tierd.remote.transform import AAD_BYTES, DATA_KEY_BYTES, Secret
+from tierd.remote.manifest import ManifestEncryption
+from tierd.remote.transform import AAD_BYTES, DATA_KEY_BYTES, SegmentCipher
 
 _MIN_BITS = 2048
 _USUAL_BITS = range(_MIN_BITS, 16_385, 256)
@@ -39,26 +39,26 @@ class KeyRing:
     def ids(self) -> frozenset[str]:
         return frozenset(self._keys)
 
-    def open(self, encryption: Encryption, where: str) -> Secret:
+    def open(self, encryption: ManifestEncryption, where: str) -> SegmentCipher:
         """Return a segment's cipher. Raise KeyMissing, or CorruptFile if the manifest *where* has an invalid data
         key."""
         try:
             aad = base64.b64decode(encryption.aad, validate=True)
         except binascii.Error as error:
             raise CorruptFile(where, 0, f"encryption.aad: {error}") from error
-        return Secret(self._unwrap(encryption.data_key, where), aad)
+        return SegmentCipher(self._unwrap(encryption.data_key, where), aad)
 
     def rewrap(self, data_key: str, key_id: str, where: str) -> str:
         """Return *data_key* wrapped with the key *key_id* instead. Raise the same errors as `open`."""
         return self._wrap(self._unwrap(data_key, where), key_id)
 
-    def new_secret(self) -> tuple[Secret, Encryption] | None:
+    def new_secret(self) -> tuple[SegmentCipher, ManifestEncryption] | None:
         """Return a cipher and its manifest entry for a new segment, or None if no key is active."""
         if self.active is None:
             return None
-        secret = Secret(os.urandom(DATA_KEY_BYTES), os.urandom(AAD_BYTES))
+        secret = SegmentCipher(os.urandom(DATA_KEY_BYTES), os.urandom(AAD_BYTES))
         aad = base64.b64encode(secret.aad).decode("ascii")
-        return secret, Encryption(self._wrap(secret.key, self.active), aad)
+        return secret, ManifestEncryption(self._wrap(secret.key, self.active), aad)
 
     def _wrap(self, key: bytes, key_id: str) -> str:
         wrapped = oaep.wrap(self._keys[key_id].public_numbers, key)
@@ -89,7 +89,7 @@ class KeyRing:
 NO_KEYS = KeyRing({})
 
 
-def load_ring(files: Sequence[Path], active: str | None = None) -> KeyRing:
+def load_key_ring(files: Sequence[Path], active: str | None = None) -> KeyRing:
     """Load private keys from PEM files. Raise StartRefused with the name of an unusable file."""
     return KeyRing({path.stem: _read_private_key(path) for path in files}, active)
 

@@ -14,7 +14,7 @@ OFFSET_DIGITS = 20
 EPOCH_DIGITS = 10
 SEQUENCE_DIGITS = 10
 OWN_FOLDER = "tierd/"
-PROBE = "probe-"
+PROBE_PREFIX = "probe-"
 """The name prefix of the temporary objects that capability probes write to OWN_FOLDER."""
 
 _TOPIC = re.compile(r"[a-zA-Z0-9._-]{1,249}")

@@ -23,7 +23,7 @@ _OLDEST_EVERY = 4
 """Every fourth request is the oldest waiting one regardless of priority, which prevents starvation."""
 
 
-class Urgency(IntEnum):
+class RequestPriority(IntEnum):
     """The order in which rate-limited requests are sent. Lower values go first."""
 
     CLIENT = 0
@@ -36,15 +36,15 @@ class Urgency(IntEnum):
 _thread_state = threading.local()
 
 
-def now_urgent(urgency: Urgency) -> None:
+def set_thread_priority(urgency: RequestPriority) -> None:
     """Set the priority of this thread's requests. The default is `RequestPriority.OWN`."""
     _thread_state.urgency = urgency
 
 
 @contextmanager
-def urgent(urgency: Urgency) -> Iterator[None]:
+def request_priority(urgency: RequestPriority) -> Iterator[None]:
     """Set the priority of this thread's requests within the block."""
-    before: Urgency = getattr(_thread_state, "urgency", Urgency.OWN)
+    before: RequestPriority = getattr(_thread_state, "urgency", RequestPriority.OWN)
     _thread_state.urgency = urgency
     try:
         yield
@@ -52,7 +52,7 @@ def urgent(urgency: Urgency) -> Iterator[None]:
         _thread_state.urgency = before
 
 
-class Rate:
+class Pacer:
     """Computes when an amount may be sent at a rate of *per_second*. Not thread-safe."""
 
     def __init__(self, per_second: int) -> None:
@@ -70,11 +70,11 @@ class Rate:
         return 0.0 if self._reserved_until_ms is None else max(0.0, self._reserved_until_ms - now_ms)
 
 
-class ByteLimit:
+class ByteRateLimit:
     """The byte rate limit for one direction."""
 
     def __init__(self, per_second: int, clock: Clock, closing: threading.Event) -> None:
-        self._rate = Rate(per_second)
+        self._rate = Pacer(per_second)
         self._clock = clock
         self._closing = closing
         self._lock = threading.Lock()
@@ -106,15 +106,15 @@ class ByteLimit:
                 return
 
 
-class RequestLimit:
+class RequestRateLimit:
     """The rate limit for requests of all types, which are served by priority."""
 
     def __init__(self, per_second: int, clock: Clock, closing: threading.Event) -> None:
-        self._rate = Rate(per_second)
+        self._rate = Pacer(per_second)
         self._clock = clock
         self._closing = closing
         self._changed = threading.Condition()
-        self._waiting: dict[Urgency, deque[int]] = {urgency: deque() for urgency in Urgency}
+        self._waiting: dict[RequestPriority, deque[int]] = {urgency: deque() for urgency in RequestPriority}
         self._granted = 0
         self._last_ticket = 0
         self.per_second = per_second
@@ -127,7 +127,7 @@ class RequestLimit:
 
     def wait(self, waited: Callable[[int], None]) -> None:
         """Block until a request may be sent, calling *waited* periodically. Raise RemoteUnavailable on close."""
-        queue = self._waiting[getattr(_thread_state, "urgency", Urgency.OWN)]
+        queue = self._waiting[getattr(_thread_state, "urgency", RequestPriority.OWN)]
         with self._changed:
             self._last_ticket += 1
             ticket = self._last_ticket
@@ -160,7 +160,7 @@ class RequestLimit:
             self._changed.notify_all()
 
 
-class Limits:
+class RateLimits:
     def __init__(
         self,
         clock: Clock,
@@ -172,21 +172,23 @@ class Limits:
         """The limits are in bytes or requests per second. None means unlimited."""
         self._clock = clock
         self._closing = threading.Event()
-        self._upload: ByteLimit | None = None
-        self._download: ByteLimit | None = None
-        self._requests: RequestLimit | None = None
+        self._upload: ByteRateLimit | None = None
+        self._download: ByteRateLimit | None = None
+        self._requests: RequestRateLimit | None = None
         self.change(upload=upload, download=download, requests=requests)
         self.told: list[Callable[[int], None]] = []
         """Listeners that a throttled thread calls with its delay in ms, to show that its transfer is not stalled."""
 
     def change(self, *, upload: int | None, download: int | None, requests: int | None) -> None:
         """Replace the limits, also for threads that are already waiting. Calls must not overlap."""
-        self._upload = _replace_limit(self._upload, upload, lambda rate: ByteLimit(rate, self._clock, self._closing))
+        self._upload = _replace_limit(
+            self._upload, upload, lambda rate: ByteRateLimit(rate, self._clock, self._closing)
+        )
         self._download = _replace_limit(
-            self._download, download, lambda rate: ByteLimit(rate, self._clock, self._closing)
+            self._download, download, lambda rate: ByteRateLimit(rate, self._clock, self._closing)
         )
         self._requests = _replace_limit(
-            self._requests, requests, lambda rate: RequestLimit(rate, self._clock, self._closing)
+            self._requests, requests, lambda rate: RequestRateLimit(rate, self._clock, self._closing)
         )
 
     def request(self) -> None:
@@ -237,7 +239,7 @@ class Limits:
             self._requests.close()
 
 
-Limit = TypeVar("Limit", ByteLimit, RequestLimit)
+Limit = TypeVar("Limit", ByteRateLimit, RequestRateLimit)
 
 
 def _replace_limit(old: Limit | None, per_second: int | None, make: Callable[[int], Limit]) -> Limit | None:

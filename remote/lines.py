@@ -9,7 +9,7 @@ import zstandard
 
 from tierd.base.errors import CorruptFile
 
-A_LINE = 200
+MAX_ROWS_PER_LINE = 200
 """Lines are kept short because encoding one holds the interpreter lock."""
 _LEVEL = 3
 _MAX_LINE = 64 * 1024 * 1024

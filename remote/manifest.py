@@ -29,7 +29,7 @@ class EpochStart:
 
 
 @dataclass(frozen=True, slots=True)
-class Encryption:
+class ManifestEncryption:
     """The `encryption` field of an encrypted segment's manifest, with both values still encoded."""
 
     data_key: str
@@ -62,7 +62,7 @@ class Manifest:
     chunks: ChunkIndex
     layout: IndexLayout
     compressed: bool = False
-    encryption: Encryption | None = None
+    encryption: ManifestEncryption | None = None
     transactions_empty: bool | None = None
     """`txnIdxEmpty`; None when absent (before Kafka 4.0)."""
 
@@ -92,7 +92,7 @@ def encode_manifest(manifest: Manifest) -> bytes:
     return json.dumps(document, separators=(",", ":"), ensure_ascii=False).encode()
 
 
-def with_data_key(raw: bytes, data_key: str) -> bytes:
+def replace_data_key(raw: bytes, data_key: str) -> bytes:
     """Replace `encryption.dataKey` in the valid, encrypted manifest *raw*. All other fields are kept, even unknown
     ones."""
     document = json.loads(raw)
@@ -258,7 +258,7 @@ def _to_manifest(document: _ManifestJson, where: str) -> Manifest:
             transaction=None if layout.transaction is None else layout.transaction.value(),
         ),
         compressed=document.compression,
-        encryption=None if encryption is None else Encryption(encryption.data_key, encryption.aad),
+        encryption=None if encryption is None else ManifestEncryption(encryption.data_key, encryption.aad),
         transactions_empty=metadata.txn_idx_empty,
     )
 

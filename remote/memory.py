@@ -10,12 +10,12 @@ from typing_extensions import Buffer
 
 from tierd.base.clock import Clock
 from tierd.remote import crc
-from tierd.remote.errors import Damaged, NotFound, PreconditionFailed, RequestRefused
+from tierd.remote.errors import NotFound, PreconditionFailed, RequestRefused, TransferCorrupted
 from tierd.remote.store import PART_BYTES, PIECE_BYTES, DeleteOutcome, ObjectInfo, UploadInfo
 
 T = TypeVar("T")
 
-Hook = Callable[[str, str], None]
+RequestHook = Callable[[str, str], None]
 """Called with the operation (the name of the store or upload method) and the key. It may raise."""
 
 
@@ -64,8 +64,8 @@ class MemoryStore:
     """Set `before` to count or fail requests, and `after` to simulate a lost response to a request that succeeded."""
 
     def __init__(self, clock: Clock) -> None:
-        self.before: Hook = lambda operation, key: None
-        self.after: Hook = lambda operation, key: None
+        self.before: RequestHook = lambda operation, key: None
+        self.after: RequestHook = lambda operation, key: None
         self.uploads: dict[str, MemoryUpload] = {}
         self._clock = clock
         self._objects: dict[str, _Object] = {}
@@ -199,5 +199,5 @@ class MemoryStore:
 def _verify_crc(key: str, data: Buffer, expected: int) -> bytes:
     body = bytes(data)
     if crc.crc32c(body) != expected:
-        raise Damaged(f"{key}: the data to upload does not match its CRC-32C")
+        raise TransferCorrupted(f"{key}: the data to upload does not match its CRC-32C")
     return body

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from tierd.remote.keys import OWN_FOLDER, Keys
 
-ARCHIVE = ""
+NO_TOPIC = ""
 """The topic name under which requests for no topic are counted, such as claims and listings of the whole bucket."""
 
 _FREE = ("Delete", "Abort")
@@ -18,22 +18,22 @@ _READS = ("Get", "Head")
 
 
 @dataclass(frozen=True, slots=True)
-class Used:
+class RequestUsage:
     """The usage of one operation by one topic."""
 
     requests: int = 0
     sent_bytes: int = 0
     received_bytes: int = 0
 
-    def plus(self, other: "Used") -> "Used":
-        return Used(
+    def plus(self, other: "RequestUsage") -> "RequestUsage":
+        return RequestUsage(
             self.requests + other.requests,
             self.sent_bytes + other.sent_bytes,
             self.received_bytes + other.received_bytes,
         )
 
 
-Totals = Mapping[tuple[str, str], Used]
+UsageTotals = Mapping[tuple[str, str], RequestUsage]
 """Usage by (topic, operation). Operations have their S3 names, such as PutObject."""
 
 
@@ -44,47 +44,47 @@ def price_class(operation: str) -> str:
     return "read" if operation.startswith(_READS) else "write"
 
 
-def topic_of(keys: Keys) -> Callable[[str], str]:
+def create_topic_resolver(keys: Keys) -> Callable[[str], str]:
     """Return a function that maps an object key or listing prefix to its topic, or to NO_TOPIC."""
 
     @functools.lru_cache(maxsize=10_000)
     def topic_of_folder(folder: str) -> str:
         parsed = keys.parse_topic_folder(f"{keys.prefix}{folder}/")
-        return ARCHIVE if parsed is None else parsed[0]
+        return NO_TOPIC if parsed is None else parsed[0]
 
     def topic_of_key(key: str) -> str:
         path = key.removeprefix(keys.prefix)
         if not path.startswith(OWN_FOLDER):
             return topic_of_folder(path.partition("/")[0])
         parts = path.split("/")
-        return topic_of_folder(parts[2].removesuffix(".json")) if len(parts) > 2 else ARCHIVE
+        return topic_of_folder(parts[2].removesuffix(".json")) if len(parts) > 2 else NO_TOPIC
 
     return topic_of_key
 
 
-class Meter:
+class UsageMeter:
     """The usage accumulated since this object was created."""
 
-    def __init__(self, topic: Callable[[str], str] = lambda _: ARCHIVE) -> None:
+    def __init__(self, topic: Callable[[str], str] = lambda _: NO_TOPIC) -> None:
         self._topic = topic
         self._lock = threading.Lock()
-        self._used: dict[tuple[str, str], Used] = {}
+        self._used: dict[tuple[str, str], RequestUsage] = {}
 
     def sent(self, operation: str, key: str, sent_bytes: int = 0) -> None:
         """Count a request for *key*. *operation* is the S3 name (`PutObject`) or the boto3 name (`put_object`)."""
-        self._add(operation, key, Used(1, sent_bytes))
+        self._add(operation, key, RequestUsage(1, sent_bytes))
 
     def received(self, operation: str, key: str, received_bytes: int) -> None:
         """Count the bytes of a response body."""
-        self._add(operation, key, Used(0, 0, received_bytes))
+        self._add(operation, key, RequestUsage(0, 0, received_bytes))
 
-    def _add(self, operation: str, key: str, used: Used) -> None:
+    def _add(self, operation: str, key: str, used: RequestUsage) -> None:
         entry = self._topic(key), _to_s3_name(operation)
         with self._lock:
-            self._used[entry] = used.plus(self._used.get(entry, Used()))
+            self._used[entry] = used.plus(self._used.get(entry, RequestUsage()))
 
     @property
-    def totals(self) -> Totals:
+    def totals(self) -> UsageTotals:
         with self._lock:
             return dict(self._used)
 

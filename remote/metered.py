@@ -6,8 +6,8 @@ from typing import TypeVar
 from typing_extensions import Buffer
 
 from tierd.base.clock import SystemClock
-from tierd.remote.limits import Limits
-from tierd.remote.meter import Meter
+from tierd.remote.limits import RateLimits
+from tierd.remote.meter import UsageMeter
 from tierd.remote.store import PART_BYTES, DeleteOutcome, ObjectInfo, ObjectStore, Upload, UploadInfo
 
 Item = TypeVar("Item")
@@ -40,10 +40,10 @@ class MeteredUpload:
 class MeteredStore:
     """Wraps the store *plain* to meter and rate-limit its calls."""
 
-    def __init__(self, plain: ObjectStore, meter: Meter, limits: Limits | None = None) -> None:
+    def __init__(self, plain: ObjectStore, meter: UsageMeter, limits: RateLimits | None = None) -> None:
         self.plain = plain
         self._meter = meter
-        self._limits = limits or Limits(SystemClock())
+        self._limits = limits or RateLimits(SystemClock())
 
     def _charge(self, operation: str, key: str, size_bytes: int = 0) -> None:
         """Wait for the rate limits, then count a request with a body of *size_bytes*."""

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from tierd.base.errors import CorruptFile
-from tierd.remote.documents import Document
+from tierd.remote.documents import DocumentCodec
 from tierd.remote.errors import NotFound
 from tierd.remote.keys import Keys, NodeKey
 from tierd.remote.store import ObjectStore
@@ -34,7 +34,7 @@ class NodeReport:
     trouble: str | None = None
 
 
-NODE = Document(NodeReport)
+NODE = DocumentCodec(NodeReport)
 
 
 def put_node(store: ObjectStore, keys: Keys, report: NodeReport) -> None:

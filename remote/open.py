@@ -5,13 +5,13 @@ from pathlib import Path
 
 from tierd.base.clock import Clock
 from tierd.base.disk import Disk
-from tierd.base.errors import Usage
-from tierd.config.model import Remote
+from tierd.base.errors import UsageError
+from tierd.config.model import RemoteSettings
 from tierd.remote.file import FileStore
 from tierd.remote.keyring import NO_KEYS, KeyRing
 from tierd.remote.keys import Keys
-from tierd.remote.limits import Limits
-from tierd.remote.meter import Meter
+from tierd.remote.limits import RateLimits
+from tierd.remote.meter import UsageMeter
 from tierd.remote.metered import MeteredStore
 from tierd.remote.store import ObjectStore
 
@@ -20,7 +20,7 @@ _DIRECTORY_BUCKET = "--x-s3"
 
 
 @dataclass(frozen=True, slots=True)
-class Location:
+class BucketLocation:
     scheme: str
     """`s3` or `file`."""
     bucket: str
@@ -38,29 +38,29 @@ class Bucket:
     url: str
     ring: KeyRing = NO_KEYS
     """Set by callers that read or write segments; see `keyring.load_key_ring`."""
-    limits: Limits | None = None
+    limits: RateLimits | None = None
     """The store's rate limits, set by callers that inspect or change them."""
 
 
-def parse_location(url: str) -> Location:
+def parse_location(url: str) -> BucketLocation:
     """Parse `s3://BUCKET/PREFIX` or `file:DIR`, where DIR has already been made absolute. Raise UsageError."""
     scheme, colon, rest = url.partition(":")
     if scheme == "s3" and rest.startswith("//"):
         bucket, _, prefix = rest[2:].partition("/")
         if bucket:
-            return Location("s3", bucket, prefix)
+            return BucketLocation("s3", bucket, prefix)
     if scheme == "file" and colon and rest:
-        return Location("file", rest, "")
-    raise Usage(f"{url!r} is not a bucket URL: use s3://BUCKET/PREFIX/ or file:DIR")
+        return BucketLocation("file", rest, "")
+    raise UsageError(f"{url!r} is not a bucket URL: use s3://BUCKET/PREFIX/ or file:DIR")
 
 
-def limits_of(settings: Remote, clock: Clock) -> Limits:
-    limits = Limits(clock)
-    change_limits(limits, settings)
+def create_limits(settings: RemoteSettings, clock: Clock) -> RateLimits:
+    limits = RateLimits(clock)
+    update_limits(limits, settings)
     return limits
 
 
-def change_limits(limits: Limits, settings: Remote) -> None:
+def update_limits(limits: RateLimits, settings: RemoteSettings) -> None:
     limits.change(
         upload=settings.upload_per_second,
         download=settings.download_per_second,
@@ -70,31 +70,31 @@ def change_limits(limits: Limits, settings: Remote) -> None:
 
 def open_store(
     url: str,
-    settings: Remote,
+    settings: RemoteSettings,
     *,
     disk: Disk,
     clock: Clock,
-    meter: Meter | None = None,
-    limits: Limits | None = None,
+    meter: UsageMeter | None = None,
+    limits: RateLimits | None = None,
 ) -> Bucket:
     """Create the store for *url* without sending a request. Raise UsageError for an invalid URL.
 
     *limits* defaults to those in *settings*. An S3 store probes the server's capabilities before its first write.
     """
     location = parse_location(url)
-    limits = limits or limits_of(settings, clock)
+    limits = limits or create_limits(settings, clock)
     keys = Keys(location.prefix)
     store: ObjectStore
     if location.scheme == "file":
         store = FileStore(Path(location.bucket), disk=disk, clock=clock)
         if meter is not None or limits.any:
-            store = MeteredStore(store, meter or Meter(), limits)
+            store = MeteredStore(store, meter or UsageMeter(), limits)
     else:
         from tierd.remote.probe import Prober  # imported lazily, because boto3 takes 0.3 s to load
         from tierd.remote.s3 import S3Options, S3Store
 
         if location.bucket.endswith(_DIRECTORY_BUCKET):
-            raise Usage(
+            raise UsageError(
                 f"{url} is an S3 directory bucket, whose listings are unsorted and lack StartAfter: use a general"
                 " purpose bucket"
             )

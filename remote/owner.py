@@ -8,16 +8,16 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 
-from tierd.base.clock import utc
+from tierd.base.clock import format_utc
 from tierd.base.ids import PartitionId, Uuid
-from tierd.remote.documents import Document, Id
+from tierd.remote.documents import DocumentCodec, Id
 from tierd.remote.errors import ClaimLost, EpochTaken, NotFound, PreconditionFailed
 from tierd.remote.keys import Keys, OwnerKey
 from tierd.remote.store import ObjectStore
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Holder:
+class ClaimHolder:
     """Identifies a data directory on a host. A copied directory has a new inode, and a moved disk a new machine id."""
 
     directory_id: str
@@ -41,7 +41,7 @@ class OwnerClaim:
     epoch: int
     incarnation: Id
     """A random id for each start of the daemon."""
-    holder: Holder
+    holder: ClaimHolder
     host: str
     claimed_ms: int
     topics: tuple[TopicStart, ...] = field(default=())
@@ -59,11 +59,11 @@ class OwnerClaim:
 
     def describe(self) -> str:
         """Describe the holder and time of the claim for messages."""
-        when = utc(self.claimed_ms)
+        when = format_utc(self.claimed_ms)
         return f"epoch {self.epoch}, host {self.host}, directory {self.holder.directory_id}, at {when}"
 
 
-CLAIM = Document(OwnerClaim)
+CLAIM = DocumentCodec(OwnerClaim)
 
 
 def next_epoch(claimed: Iterable[int], own_last: int | None, local: Iterable[int]) -> int:
@@ -72,12 +72,12 @@ def next_epoch(claimed: Iterable[int], own_last: int | None, local: Iterable[int
     return 1 + max(known)
 
 
-def is_foreign(claim: OwnerClaim, holder: Holder) -> bool:
+def is_foreign(claim: OwnerClaim, holder: ClaimHolder) -> bool:
     """Return whether *claim* was made by another data directory, which includes a copy of this one."""
     return claim.holder != holder
 
 
-def claimed_epochs(store: ObjectStore, keys: Keys, after: int | None = None) -> list[int]:
+def list_claimed_epochs(store: ObjectStore, keys: Keys, after: int | None = None) -> list[int]:
     """Return the claimed epochs above *after*, in ascending order."""
     start_after = None if after is None else keys.owner(after)
     parsed = (keys.parse(info.key) for info in store.list(keys.owner_folder, start_after=start_after))
@@ -92,21 +92,21 @@ def read_claim(store: ObjectStore, keys: Keys, epoch: int) -> OwnerClaim | None:
         return None
 
 
-def newest_claim(store: ObjectStore, keys: Keys) -> OwnerClaim | None:
+def read_newest_claim(store: ObjectStore, keys: Keys) -> OwnerClaim | None:
     """Return the current claim, or None if the bucket was never claimed."""
-    for epoch in reversed(claimed_epochs(store, keys)):
+    for epoch in reversed(list_claimed_epochs(store, keys)):
         claim = read_claim(store, keys, epoch)
         if claim is not None:
             return claim
     return None
 
 
-def require_newest(store: ObjectStore, keys: Keys, epoch: int) -> None:
+def check_not_fenced(store: ObjectStore, keys: Keys, epoch: int) -> None:
     """Raise ClaimLost if a later epoch is claimed. This costs one LIST.
 
     Call it before each batch of evictions or deletions, and before each compare-and-swap.
     """
-    later = claimed_epochs(store, keys, after=epoch)
+    later = list_claimed_epochs(store, keys, after=epoch)
     if later:
         claim = read_claim(store, keys, later[-1])
         raise ClaimLost(f"the bucket is claimed by {claim.describe() if claim else f'epoch {later[-1]}'}")

@@ -14,10 +14,10 @@ import zstandard
 
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
-from tierd.remote.documents import Document, Id
+from tierd.remote.documents import DocumentCodec, Id
 from tierd.remote.manifest import EpochStart
 
-A_PAGE = 1_000
+MAX_PAGE_ENTRIES = 1_000
 """The head object itself always holds fewer entries than this."""
 _MAX_BYTES = 64 * 1024 * 1024
 
@@ -63,10 +63,10 @@ class _Content:
     entries: tuple[HeadEntry, ...]
 
 
-_CONTENT = Document(_Content)
+_CONTENT = DocumentCodec(_Content)
 
 
-def fold(
+def paginate(
     entries: Sequence[HeadEntry], old: Sequence[Page], new_id: Callable[[], Uuid]
 ) -> Iterator[tuple[Page, bytes | None]]:
     """Yield the pages for all but the newest *entries*, each with its bytes, or with None if it is unchanged in *old*.
@@ -76,9 +76,9 @@ def fold(
     old_by_digest, position = {page.sha256: page for page in old}, 0
     ends = [_index(entries, page.stop) for page in old]
     newest = len(entries) - max(ends, default=0)
-    for end in (*ends, len(entries) - newest % A_PAGE):
+    for end in (*ends, len(entries) - newest % MAX_PAGE_ENTRIES):
         while position < end:
-            page_entries = tuple(entries[position : min(end, position + A_PAGE)])
+            page_entries = tuple(entries[position : min(end, position + MAX_PAGE_ENTRIES)])
             position += len(page_entries)
             plain = _CONTENT.encode(_Content(page_entries))
             digest = hashlib.sha256(plain).hexdigest()
@@ -107,7 +107,7 @@ def parse_page(raw: bytes, page: Page, where: str) -> tuple[HeadEntry, ...]:
     return _CONTENT.parse(plain, where).entries
 
 
-def by_page(entries: tuple[HeadEntry, ...], pages: Sequence[Page]) -> dict[Page, tuple[HeadEntry, ...]]:
+def group_by_page(entries: tuple[HeadEntry, ...], pages: Sequence[Page]) -> dict[Page, tuple[HeadEntry, ...]]:
     """Map each of a head's *pages* to its slice of *entries*, the head's complete list."""
     ends = accumulate(page.entries for page in pages)
     return {page: entries[end - page.entries : end] for page, end in zip(pages, ends, strict=True)}

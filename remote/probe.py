@@ -16,8 +16,8 @@ from typing import Any
 from tierd.base.clock import Clock, SystemClock
 from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.remote import crc
-from tierd.remote.errors import Damaged, NotFound, PreconditionFailed, RequestRefused
-from tierd.remote.keys import PROBE
+from tierd.remote.errors import NotFound, PreconditionFailed, RequestRefused, TransferCorrupted
+from tierd.remote.keys import PROBE_PREFIX
 from tierd.remote.s3 import PutRequest, S3Store, S3Upload
 from tierd.remote.s3_checksums import content_md5
 from tierd.remote.s3_features import S3Features, Support
@@ -157,7 +157,7 @@ class Prober:
                         self._run(name)
 
     def _run(self, name: str) -> None:
-        trial = _Trial(self._store, f"{self._folder}{PROBE}{secrets.token_hex(8)}")
+        trial = _Trial(self._store, f"{self._folder}{PROBE_PREFIX}{secrets.token_hex(8)}")
         try:
             results = {**self._results, **_CHECKS[name](trial)}
         finally:
@@ -223,7 +223,7 @@ def _is_accepted(request: Callable[[], object], control: Callable[[], object]) -
     for is_last in (False, True):
         try:
             request()
-        except (RequestRefused, PreconditionFailed, NotFound, Damaged):
+        except (RequestRefused, PreconditionFailed, NotFound, TransferCorrupted):
             return False
         except RemoteUnavailable as error:
             if type(error) is not RemoteUnavailable:
@@ -241,7 +241,7 @@ def _rejects_corrupt_body(store: S3Store, method: Callable[..., Any], key: str, 
     def attempt(failures: int) -> bool:
         try:
             store.call(key, method, Key=key, Body=bytearray(_BODY), **params)
-        except (Damaged, RequestRefused):
+        except (TransferCorrupted, RequestRefused):
             return True
         return False
 
@@ -281,7 +281,7 @@ def _verifies_crc(trial: _Trial) -> bool:
         return _rejects_corrupt_body(trial.s3, trial.s3.client.put_object, trial.new_key(), **_WRONG_CRC)
     try:
         trial.store.put(trial.new_key(), _BODY, crc32c=_CRC ^ 1)
-    except Damaged:
+    except TransferCorrupted:
         return True
     return False
 

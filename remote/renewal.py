@@ -23,16 +23,16 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-QUIET_S = 0.3
+DEBOUNCE_S = 0.3
 """The delay after the last event, because a program may write its file in several steps."""
 
-AGAIN_MS = 60_000
+MIN_RELOAD_INTERVAL_MS = 60_000
 """The minimum interval between reloads that are triggered only by refused requests."""
 
 Signature = tuple[tuple[int, int, int] | None, ...]
 
 
-def files_of(options: "S3Options", environment: Mapping[str, str]) -> list[Path]:
+def find_credential_files(options: "S3Options", environment: Mapping[str, str]) -> list[Path]:
     """Return the files that credentials and certificates may be read from, including ones that do not exist yet."""
     files: list[Path] = []
     if options.access_key_id is None and not ("AWS_ACCESS_KEY_ID" in environment and options.profile is None):
@@ -56,7 +56,7 @@ def _expand_home(path: str) -> Path:
 _TOKEN_FILES = ("AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE")
 
 
-class Renewal(FileSystemEventHandler):
+class CredentialReloader(FileSystemEventHandler):
     """Calls *renew* once *files* have changed and their events have stopped. Thread-safe."""
 
     def __init__(
@@ -64,7 +64,7 @@ class Renewal(FileSystemEventHandler):
         files: Iterable[Path],
         renew: Callable[[], None],
         *,
-        quiet_s: float = QUIET_S,
+        quiet_s: float = DEBOUNCE_S,
         clock: Clock | None = None,
     ) -> None:
         self._clock = clock or SystemClock()
@@ -125,7 +125,7 @@ class Renewal(FileSystemEventHandler):
             return True
         with self._lock:
             now_ms = self._clock.monotonic_ms()
-            if self._renewed_ms is not None and now_ms - self._renewed_ms < AGAIN_MS:
+            if self._renewed_ms is not None and now_ms - self._renewed_ms < MIN_RELOAD_INTERVAL_MS:
                 return False
             self._renewed_ms = now_ms
             return self._try_reload()

@@ -13,7 +13,7 @@ T = TypeVar("T")
 _READS = 3
 
 
-def reread(read: Callable[[], T]) -> T:
+def retry_if_corrupt(read: Callable[[], T]) -> T:
     """Return the result of *read*. Raise CorruptFile only if every attempt does; raise other errors immediately."""
     for _ in range(_READS - 1):
         try:

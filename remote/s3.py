@@ -25,23 +25,23 @@ from tierd.remote import crc
 from tierd.remote.errors import (
     AccessRefused,
     ConditionalWritesRejected,
-    Damaged,
     NotFound,
     PreconditionFailed,
     RemoteUnavailable,
     RequestRefused,
+    TransferCorrupted,
 )
-from tierd.remote.facts import BucketFacts
-from tierd.remote.frozen import Cold, Thaw, Thawing
-from tierd.remote.limits import Limits
-from tierd.remote.meter import Meter
+from tierd.remote.facts import BucketConfig
+from tierd.remote.frozen import ColdObject, GlacierState, GlacierStatus
+from tierd.remote.limits import RateLimits
+from tierd.remote.meter import UsageMeter
 from tierd.remote.ranges import http_range
-from tierd.remote.renewal import Renewal, files_of
+from tierd.remote.renewal import CredentialReloader, find_credential_files
 from tierd.remote.retry import Retrier, RetryPolicy
-from tierd.remote.s3_body import S3Body, body_of, size_of
+from tierd.remote.s3_body import S3Body, body_size, create_body
 from tierd.remote.s3_checksums import checksum_params
 from tierd.remote.s3_client import S3Options, make_client
-from tierd.remote.s3_errors import MAPPED, NOT_CONFIGURED, mapped
+from tierd.remote.s3_errors import BODY_READ_ERRORS, NOT_CONFIGURED, map_error
 from tierd.remote.s3_features import S3Features, Support
 from tierd.remote.s3_responses import (
     DeleteTarget,
@@ -58,8 +58,8 @@ from tierd.remote.s3_responses import (
 )
 from tierd.remote.server_clock import ServerClock
 from tierd.remote.store import PART_BYTES, PIECE_BYTES, DeleteOutcome, ObjectInfo, UploadInfo
-from tierd.remote.versions import Version
-from tierd.remote.watchdog import AGAIN_WITHIN, Watchdog, waited
+from tierd.remote.versions import ObjectVersion
+from tierd.remote.watchdog import RETRY_WINDOW_TIMEOUTS, Watchdog, extend_deadline
 
 if TYPE_CHECKING:
     from mypy_boto3_s3 import S3Client
@@ -123,12 +123,12 @@ class S3Store:
         clock: Clock,
         features: S3Features | None = None,
         policy: RetryPolicy | None = None,
-        meter: Meter | None = None,
-        limits: Limits | None = None,
+        meter: UsageMeter | None = None,
+        limits: RateLimits | None = None,
     ) -> None:
-        self._meter = meter or Meter()
-        self.limits = limits or Limits(clock)
-        self.limits.told.append(waited)
+        self._meter = meter or UsageMeter()
+        self.limits = limits or RateLimits(clock)
+        self.limits.told.append(extend_deadline)
         self.features = features or S3Features()
         self.prober: Prober | None = None
         """If set, it selects `features` before the first write that depends on them."""
@@ -143,10 +143,10 @@ class S3Store:
         self.client: S3Client = make_client(options)
         self.bucket = bucket
         self._clock = ServerClock(clock)
-        self.retrier = Retrier(policy or RetryPolicy(limit_ms=AGAIN_WITHIN * options.timeout_ms), clock)
+        self.retrier = Retrier(policy or RetryPolicy(limit_ms=RETRY_WINDOW_TIMEOUTS * options.timeout_ms), clock)
         self._watchdog = Watchdog(clock, options.timeout_ms)
         self._requests_lock = threading.Lock()
-        self._credentials = Renewal(files_of(options, os.environ), self.renew, clock=clock)
+        self._credentials = CredentialReloader(find_credential_files(options, os.environ), self.renew, clock=clock)
         self._credentials.start()
 
     def put(
@@ -197,7 +197,7 @@ class S3Store:
 
         def attempt(failures: int) -> ObjectInfo:
             try:
-                response = self.call(key, self.client.put_object, Body=body_of(request.body, self.limits), **params)
+                response = self.call(key, self.client.put_object, Body=create_body(request.body, self.limits), **params)
             except (PreconditionFailed, NotFound) as error:  # AWS answers If-Match on a missing key with NoSuchKey
                 if failures or confirm_conflict:
                     current, body = self._read_current(key)
@@ -224,7 +224,7 @@ class S3Store:
         """Describe a newly written object. Raise TransferCorrupted if the response reports a different CRC-32C."""
         reported_crc = crc.from_header(answer.get("ChecksumCRC32C"))
         if reported_crc is not None and reported_crc != crc32c:
-            raise Damaged(f"{key}: the CRC-32C of the stored object differs from that of the uploaded data")
+            raise TransferCorrupted(f"{key}: the CRC-32C of the stored object differs from that of the uploaded data")
         return ObjectInfo(
             key=key,
             size=size,
@@ -306,14 +306,14 @@ class S3Store:
         try:
             with response["Body"] as stream:
                 body = self._read_body(key, stream, response["ContentLength"])
-        except MAPPED as error:
-            raise mapped(key, error) from error
+        except BODY_READ_ERRORS as error:
+            raise map_error(key, error) from error
         if len(body) != response["ContentLength"]:
-            raise Damaged(f"{key}: received {len(body)} of {response['ContentLength']} bytes")
+            raise TransferCorrupted(f"{key}: received {len(body)} of {response['ContentLength']} bytes")
         self._meter.received("get_object", key, len(body))
         stored_crc = crc.from_header(http_headers(response).get("x-amz-checksum-crc32c"))
         if "Range" not in params and stored_crc is not None and stored_crc != crc.crc32c(body):
-            raise Damaged(f"{key}: the downloaded data does not match the stored CRC-32C")
+            raise TransferCorrupted(f"{key}: the downloaded data does not match the stored CRC-32C")
         return response, body
 
     def _get_object(self, key: str, params: Mapping[str, Any]) -> Any:
@@ -365,10 +365,10 @@ class S3Store:
             try:
                 with self._watchdog.reading(size):
                     piece: bytes = stream.read(size)
-            except MAPPED as error:
-                raise mapped(key, error) from error
+            except BODY_READ_ERRORS as error:
+                raise map_error(key, error) from error
             if not piece:
-                raise Damaged(f"{key}: received {length - remaining} of {length} bytes")
+                raise TransferCorrupted(f"{key}: received {length - remaining} of {length} bytes")
             remaining -= len(piece)
             yield piece
 
@@ -447,18 +447,18 @@ class S3Store:
         until = response.get("ObjectLockRetainUntilDate")
         return None if until is None else to_ms(until)
 
-    def list_versions(self, prefix: str) -> Iterator[tuple[Version, ...]]:
+    def list_versions(self, prefix: str) -> Iterator[tuple[ObjectVersion, ...]]:
         for _, versions in groupby(self._list_versions_by_key(prefix), lambda version: version.key):
             newest = islice(versions, MAX_VERSIONS_PER_KEY)
             yield tuple(sorted(newest, key=lambda version: (version.current, version.modified_ms), reverse=True))
 
-    def _list_versions_by_key(self, prefix: str) -> Iterator[Version]:
+    def _list_versions_by_key(self, prefix: str) -> Iterator[ObjectVersion]:
         """Yield versions and delete markers in key order.
 
         A page lists its markers apart from its versions, and its last key may continue on the next page.
         """
         markers: dict[str, Any] = {}
-        carried_over: Sequence[Version] = ()
+        carried_over: Sequence[ObjectVersion] = ()
         while True:
             page = self.retried(prefix, self.client.list_object_versions, Prefix=prefix, **markers)
             versions = sorted([*carried_over, *parse_versions(page)], key=lambda version: version.key)
@@ -475,14 +475,14 @@ class S3Store:
     def keeps_versions(self) -> bool:
         return bool(self.retried("", self.client.get_bucket_versioning).get("Status"))
 
-    def facts(self) -> BucketFacts:
+    def facts(self) -> BucketConfig:
         """Read the bucket's configuration, omitting what the server does not support or denies access to."""
         denied: list[str] = []
         client = self.client
         versioning = self._read_config(client.get_bucket_versioning, "s3:GetBucketVersioning", denied)
         lock = self._read_config(client.get_object_lock_configuration, "s3:GetBucketObjectLockConfiguration", denied)
         rules = self._read_config(client.get_bucket_lifecycle_configuration, "s3:GetLifecycleConfiguration", denied)
-        return BucketFacts(
+        return BucketConfig(
             versioning=None if versioning is None else versioning.get("Status", ""),
             lock=None if lock is None else describe_object_lock(lock),
             rules=None if rules is None else tuple(parse_lifecycle_rules(rules)),
@@ -505,23 +505,23 @@ class S3Store:
             return {} if error.code in NOT_CONFIGURED else None
         return response
 
-    def list_cold(self, prefix: str) -> Iterator[Cold]:
+    def list_cold(self, prefix: str) -> Iterator[ColdObject]:
         for page in self.pages(prefix):
             for entry in page.get("Contents", ()):
                 storage_class = entry.get("StorageClass", "STANDARD")
                 if storage_class in FROZEN or storage_class == _INTELLIGENT_TIERING:
-                    yield Cold(key=entry["Key"], size=entry["Size"], storage_class=storage_class)
+                    yield ColdObject(key=entry["Key"], size=entry["Size"], storage_class=storage_class)
 
-    def thawing(self, key: str) -> Thawing:
+    def thawing(self, key: str) -> GlacierStatus:
         response = self._head_object(key)
         storage_class = response.get("StorageClass", "STANDARD")
         if storage_class not in FROZEN and "ArchiveStatus" not in response:
-            return Thawing(Thaw.READABLE, storage_class)
+            return GlacierStatus(GlacierState.READABLE, storage_class)
         restore = response.get("Restore", "")
         if 'ongoing-request="true"' in restore:
-            return Thawing(Thaw.UNDER_WAY, storage_class)
-        state = Thaw.READABLE if 'ongoing-request="false"' in restore else Thaw.FROZEN
-        return Thawing(state, storage_class, deep_tier=response.get("ArchiveStatus") == "DEEP_ARCHIVE_ACCESS")
+            return GlacierStatus(GlacierState.UNDER_WAY, storage_class)
+        state = GlacierState.READABLE if 'ongoing-request="false"' in restore else GlacierState.FROZEN
+        return GlacierStatus(state, storage_class, deep_tier=response.get("ArchiveStatus") == "DEEP_ARCHIVE_ACCESS")
 
     def thaw(self, key: str, storage_class: str, days: int, tier: str) -> None:
         request: dict[str, Any] = {"GlacierJobParameters": {"Tier": tier}}
@@ -595,18 +595,18 @@ class S3Store:
             self.limits.upload(len(small_body))
         with self._requests_lock:
             self.requests[operation] += 1
-        sent_bytes = size_of(params.get("Body"))
+        sent_bytes = body_size(params.get("Body"))
         self._meter.sent(operation, key, sent_bytes)
         try:
             with self._watchdog.request(sent_bytes, may_be_quiet=operation == _SLOW_OPERATION):
                 response = getattr(client, operation)(Bucket=self.bucket, **params)
         except ClientError as error:
             self._clock.saw(http_headers(error.response).get("date"))
-            raise mapped(key, error) from error
+            raise map_error(key, error) from error
         except TierdError:
             raise
         except Exception as error:  # botocore's parsers and credential providers also raise built-in exceptions
-            raise mapped(key, error) from error
+            raise map_error(key, error) from error
         check_response(key, operation, response)
         headers = http_headers(response)
         self._clock.saw(headers.get("date"))
@@ -643,7 +643,9 @@ class S3Upload:
         )
         params = {"Key": self.key, "UploadId": self.upload_id, "PartNumber": number, **checksums}
         response = self._retrier.run(
-            lambda failures: store.call(self.key, store.client.upload_part, Body=body_of(view, store.limits), **params)
+            lambda failures: store.call(
+                self.key, store.client.upload_part, Body=create_body(view, store.limits), **params
+            )
         )
         entry = {"PartNumber": number, "ETag": response["ETag"]}
         if "ChecksumCRC32C" in checksums:
@@ -709,19 +711,19 @@ def delete_versions(store: S3Store, retrier: Retrier, targets: Sequence[DeleteTa
     return store.delete_versions(targets)
 
 
-def list_versions(store: S3Store, prefix: str) -> Iterator[tuple[Version, ...]]:
+def list_versions(store: S3Store, prefix: str) -> Iterator[tuple[ObjectVersion, ...]]:
     return store.list_versions(prefix)
 
 
-def facts(store: S3Store) -> BucketFacts:
+def facts(store: S3Store) -> BucketConfig:
     return store.facts()
 
 
-def list_cold(store: S3Store, prefix: str) -> Iterator[Cold]:
+def list_cold(store: S3Store, prefix: str) -> Iterator[ColdObject]:
     return store.list_cold(prefix)
 
 
-def thawing(store: S3Store, key: str) -> Thawing:
+def thawing(store: S3Store, key: str) -> GlacierStatus:
     return store.thawing(key)
 
 

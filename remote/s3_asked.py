@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
-from tierd.base.errors import Usage
+from tierd.base.errors import UsageError
 from tierd.config.s3 import CUSTOMER, KMS, NONE
 from tierd.remote.keys import ObjectKind
 
@@ -31,7 +31,7 @@ class _Operation(Protocol):
     input_shape: _Shape
 
 
-class Asked:
+class RequestDefaults:
     """A botocore `provide-client-params` handler. Thread-safe. Raises UsageError for an invalid SSE-C key."""
 
     def __init__(self, options: "S3Options") -> None:
@@ -53,11 +53,15 @@ class Asked:
             }
         for name, value in defaults.items():
             params.setdefault(name, value)
-        if self._classes and "StorageClass" in members and (storage_class := self._classes.get(kind_of(params["Key"]))):
+        if (
+            self._classes
+            and "StorageClass" in members
+            and (storage_class := self._classes.get(object_kind(params["Key"])))
+        ):
             params.setdefault("StorageClass", storage_class)
 
 
-def kind_of(key: str) -> str:
+def object_kind(key: str) -> str:
     """Return the kind of object that selects its storage class: log, indexes, manifest or documents."""
     return next((kind for suffix, kind in _KINDS.items() if key.endswith(suffix)), "documents")
 
@@ -68,7 +72,7 @@ def _encryption_params(options: "S3Options") -> dict[str, Any]:
         return {}
     if options.sse == CUSTOMER:
         if options.customer_key_file is None:
-            raise Usage("remote.s3.sse.customer.key.file is required for SSE-C")
+            raise UsageError("remote.s3.sse.customer.key.file is required for SSE-C")
         key = read_customer_key(options.customer_key_file)
         digest = hashlib.md5(key, usedforsecurity=False).digest()
         return {
@@ -93,12 +97,12 @@ def read_customer_key(path: Path) -> bytes:
     try:
         raw = path.read_bytes()
     except OSError as error:
-        raise Usage(f"remote.s3.sse.customer.key.file: {path}: {error.strerror}") from error
+        raise UsageError(f"remote.s3.sse.customer.key.file: {path}: {error.strerror}") from error
     if len(raw) != _KEY_BYTES:
         try:
             raw = base64.b64decode(raw.strip(), validate=True)
         except binascii.Error:
             raw = b""
     if len(raw) != _KEY_BYTES:
-        raise Usage(f"remote.s3.sse.customer.key.file: {path} must contain a key of 32 bytes, raw or in base64")
+        raise UsageError(f"remote.s3.sse.customer.key.file: {path} must contain a key of 32 bytes, raw or in base64")
     return raw

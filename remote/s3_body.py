@@ -7,7 +7,7 @@ import io
 
 from typing_extensions import Buffer
 
-from tierd.remote.limits import Limits
+from tierd.remote.limits import RateLimits
 
 PIECE_BYTES = 1024 * 1024
 """The size of one send call. The request timeout applies to the whole call, so it must suit a slow link."""
@@ -18,7 +18,7 @@ SMALL_BYTES = 256 * 1024
 class S3Body:
     """A read-only, rate-limited file over *data*, which must not change until the request has finished."""
 
-    def __init__(self, data: Buffer, limits: Limits | None = None) -> None:
+    def __init__(self, data: Buffer, limits: RateLimits | None = None) -> None:
         self._limits = limits
         self._piece_bytes = PIECE_BYTES if limits is None else limits.upload_piece(PIECE_BYTES)
         self._view = memoryview(data).cast("B")
@@ -46,13 +46,13 @@ class S3Body:
         return self._position
 
 
-def body_of(data: Buffer, limits: Limits | None = None) -> S3Body | bytearray:
+def create_body(data: Buffer, limits: RateLimits | None = None) -> S3Body | bytearray:
     """Return boto3's Body parameter. A small body is sent at once, so the sender must apply its rate limit."""
     view = memoryview(data)
     return bytearray(view) if view.nbytes <= SMALL_BYTES else S3Body(view, limits)
 
 
-def size_of(body: S3Body | bytearray | None) -> int:
+def body_size(body: S3Body | bytearray | None) -> int:
     """Return the size of a `create_body` result, or 0 for a request without a body."""
     if body is None:
         return 0

@@ -7,7 +7,7 @@ from typing import Any
 from typing_extensions import Buffer
 
 from tierd.remote import crc
-from tierd.remote.errors import Damaged
+from tierd.remote.errors import TransferCorrupted
 
 
 def content_md5(body: Buffer) -> str:
@@ -25,7 +25,7 @@ def checksum_params(key: str, body: memoryview, crc32c: int, *, send_crc: bool, 
     if send_md5 or not send_crc:
         params["ContentMD5"] = content_md5(body)
         if crc.crc32c(body) != crc32c:
-            raise Damaged(f"{key}: the data to upload does not match its CRC-32C")
+            raise TransferCorrupted(f"{key}: the data to upload does not match its CRC-32C")
     return params
 
 

@@ -15,13 +15,13 @@ import botocore.session
 import botocore.utils
 from botocore.config import Config
 
-from tierd.base.errors import Usage
-from tierd.config.model import Remote
+from tierd.base.errors import UsageError
+from tierd.config.model import RemoteSettings
 from tierd.config.s3 import CUSTOMER, NONE
 from tierd.config.s3_rules import is_cleartext
-from tierd.remote.s3_asked import Asked
+from tierd.remote.s3_asked import RequestDefaults
 from tierd.remote.s3_checksums import replace_checksum_with_md5
-from tierd.remote.s3_connections import use_ours
+from tierd.remote.s3_connections import install_connection_classes
 from tierd.remote.s3_responses import reject_html_page
 
 if TYPE_CHECKING:
@@ -60,7 +60,7 @@ class S3Options:
     allow_unconditional_writes: bool = False
 
     @classmethod
-    def of(cls, remote: Remote) -> "S3Options":
+    def of(cls, remote: RemoteSettings) -> "S3Options":
         """Build the options from the `[remote]` section."""
         s3 = remote.s3
         return cls(
@@ -87,7 +87,7 @@ class S3Options:
 
 def make_client(options: S3Options) -> "S3Client":
     """Create a client without sending a request. Raise UsageError for an invalid profile, endpoint or SSE-C key."""
-    request_defaults = Asked(options)
+    request_defaults = RequestDefaults(options)
     timeout_s = options.timeout_ms / 1000
     config = Config(
         signature_version="s3v4",
@@ -121,13 +121,13 @@ def make_client(options: S3Options) -> "S3Client":
             config=config,
         )
     except (botocore.exceptions.BotoCoreError, OSError, ValueError) as error:
-        raise Usage(f"remote.s3: {error}") from error
+        raise UsageError(f"remote.s3: {error}") from error
     if options.sse == CUSTOMER and is_cleartext(client.meta.endpoint_url):  # also from AWS_ENDPOINT_URL or a profile
-        raise Usage(
+        raise UsageError(
             f"the endpoint http://{urlsplit(client.meta.endpoint_url).hostname} is not encrypted, and"
             " remote.s3.sse.mode=customer sends the key with each request: use https"
         )
-    use_ours(client)
+    install_connection_classes(client)
     client.meta.events.register("before-parameter-build.s3.GetObject", _take_checksum_mode)
     client.meta.events.register("before-call.s3.GetObject", _add_checksum_mode_header)
     client.meta.events.register("before-sign.s3.DeleteObjects", replace_checksum_with_md5)

@@ -9,7 +9,7 @@ from typing import Any
 
 from botocore.awsrequest import AWSHTTPConnection, AWSHTTPConnectionPool, AWSHTTPSConnection, AWSHTTPSConnectionPool
 
-from tierd.remote.watchdog import note
+from tierd.remote.watchdog import register_socket
 
 _BLANK_LINES = (b"\r\n", b"\n")
 
@@ -30,7 +30,7 @@ class _LastLineReader:
         self.plain.close()
 
 
-class WholeResponse(http.client.HTTPResponse):
+class CompleteHeadersResponse(http.client.HTTPResponse):
     """Raises RemoteDisconnected if the headers are truncated."""
 
     def begin(self) -> None:
@@ -50,14 +50,14 @@ class _WatchdogMixin:
     """A mixin that registers the socket of this thread's request with the watchdog."""
 
     sock: Any
-    response_class = WholeResponse
+    response_class = CompleteHeadersResponse
 
     def connect(self) -> None:
         super().connect()  # type: ignore[misc]
-        note(self.sock)
+        register_socket(self.sock)
 
     def request(self, *args: Any, **kwargs: Any) -> None:
-        note(self.sock)
+        register_socket(self.sock)
         super().request(*args, **kwargs)  # type: ignore[misc]
 
 
@@ -77,6 +77,6 @@ class _HttpsPool(AWSHTTPSConnectionPool):
     ConnectionCls = _HttpsConnection
 
 
-def use_ours(client: Any) -> None:
+def install_connection_classes(client: Any) -> None:
     """Make *client* use these classes, also through a proxy. Call this before its first request."""
     client._endpoint.http_session._pool_classes_by_scheme.update(http=_HttpPool, https=_HttpsPool)

@@ -8,18 +8,18 @@ from tierd.remote.errors import (
     AccessRefused,
     BucketFull,
     BucketMissing,
-    Damaged,
     NotFound,
     ObjectArchived,
     PreconditionFailed,
     RemoteUnavailable,
     RequestRefused,
     Throttled,
+    TransferCorrupted,
 )
 from tierd.remote.failures import printable
 from tierd.remote.key_limits import LIMIT_EXPLANATION, is_limit_error
 
-MAPPED = (boto.BotoCoreError, boto.ClientError, urllib3.exceptions.HTTPError, OSError)
+BODY_READ_ERRORS = (boto.BotoCoreError, boto.ClientError, urllib3.exceptions.HTTPError, OSError)
 """The exceptions that reading a response body can raise."""
 
 NOT_CONFIGURED = frozenset(
@@ -63,7 +63,7 @@ _NO_CREDENTIALS = (
 )
 
 
-def mapped(key: str, error: Exception) -> TierdError:
+def map_error(key: str, error: Exception) -> TierdError:
     """Return the tierd error for *error*, which may be any exception that botocore raised."""
     if isinstance(error, boto.ClientError):
         return _map_error_response(key, error)
@@ -73,7 +73,7 @@ def mapped(key: str, error: Exception) -> TierdError:
         return AccessRefused(f"{key}: {text}")
     if isinstance(error, boto.ParamValidationError):
         return RequestRefused(key, "ParamValidation", text)
-    cause = text if isinstance(error, MAPPED) else f"{type(error).__name__}: {text}"
+    cause = text if isinstance(error, BODY_READ_ERRORS) else f"{type(error).__name__}: {text}"
     return RemoteUnavailable(f"{key}: the request to the bucket failed: {cause}")
 
 
@@ -125,7 +125,7 @@ def _by_code(key: str, code: str, message: str) -> TierdError | None:
     if code in _THROTTLED:
         return Throttled(text)
     if code in _CORRUPTED:
-        return Damaged(text)
+        return TransferCorrupted(text)
     return RemoteUnavailable(text) if code in _TRANSIENT else None
 
 

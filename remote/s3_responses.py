@@ -9,12 +9,12 @@ from typing import Any
 
 from tierd.remote import crc
 from tierd.remote.errors import RemoteUnavailable
-from tierd.remote.facts import Rule
+from tierd.remote.facts import LifecycleRule
 from tierd.remote.failures import printable
 from tierd.remote.key_limits import is_limit_error
 from tierd.remote.s3_errors import NOT_FOUND, is_transient
 from tierd.remote.store import ObjectInfo
-from tierd.remote.versions import Version
+from tierd.remote.versions import ObjectVersion
 
 DeleteTarget = tuple[str, str | None]
 """A key and a version id. None deletes the current object, which a versioned bucket keeps as an old version."""
@@ -124,10 +124,10 @@ def parse_delete_errors(targets: Sequence[DeleteTarget], response: Mapping[str, 
     return {target: text for target, text in errors.items() if text is not None}
 
 
-def parse_versions(page: Mapping[str, Any]) -> Iterator[Version]:
+def parse_versions(page: Mapping[str, Any]) -> Iterator[ObjectVersion]:
     for name, is_marker in (("Versions", False), ("DeleteMarkers", True)):
         for entry in page.get(name, ()):
-            yield Version(
+            yield ObjectVersion(
                 key=entry["Key"],
                 version_id=entry["VersionId"],
                 size=0 if is_marker else entry["Size"],
@@ -146,7 +146,7 @@ def describe_object_lock(response: Mapping[str, Any]) -> str:
     return f"each version is kept for {period} ({rule.get('Mode', '?').lower()})"
 
 
-def parse_lifecycle_rules(response: Mapping[str, Any]) -> Iterator[Rule]:
+def parse_lifecycle_rules(response: Mapping[str, Any]) -> Iterator[LifecycleRule]:
     """Yield the enabled rules."""
     for rule in response.get("Rules", ()):
         if rule.get("Status") != "Enabled":
@@ -154,7 +154,7 @@ def parse_lifecycle_rules(response: Mapping[str, Any]) -> Iterator[Rule]:
         rule_filter = rule.get("Filter") or {}
         and_filter = rule_filter.get("And") or {}
         transitions = rule.get("Transitions") or ([rule["Transition"]] if rule.get("Transition") else [])
-        yield Rule(
+        yield LifecycleRule(
             name=rule.get("ID") or "unnamed",
             prefix=rule.get("Prefix") or rule_filter.get("Prefix") or and_filter.get("Prefix") or "",
             tagged=bool(rule_filter.get("Tag") or and_filter.get("Tags")),

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from tierd.base.errors import CorruptFile
-from tierd.remote.documents import Document, Id
+from tierd.remote.documents import DocumentCodec, Id
 from tierd.remote.keys import Keys, TopicIdsKey
 from tierd.remote.store import ObjectStore
 
@@ -60,7 +60,7 @@ class TopicIdFile:
     """In the order in which they were recorded."""
 
 
-TOPIC_IDS = Document(TopicIdFile)
+TOPIC_IDS = DocumentCodec(TopicIdFile)
 
 
 def read_topic_ids(store: ObjectStore, keys: Keys, topic: str) -> tuple[TopicIdFile, str | None]:

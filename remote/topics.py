@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from tierd.base.ids import Uuid
-from tierd.remote.documents import Document, Id, OnRotten
+from tierd.remote.documents import DocumentCodec, Id, OnCorrupt
 from tierd.remote.errors import ClaimLost, NotFound, PreconditionFailed
 from tierd.remote.keys import Keys, TopicFileKey
 from tierd.remote.store import ObjectStore
@@ -34,7 +34,7 @@ class TopicFile:
     """Whether the topic was found in a Kafka log directory, so its default retention is unlimited. None if unknown."""
 
 
-TOPIC = Document(TopicFile)
+TOPIC = DocumentCodec(TopicFile)
 
 
 def read_topic(store: ObjectStore, keys: Keys, topic: str, topic_id: Uuid) -> TopicFile | None:
@@ -45,7 +45,7 @@ def read_topic(store: ObjectStore, keys: Keys, topic: str, topic_id: Uuid) -> To
         return None
 
 
-def put_topic(store: ObjectStore, keys: Keys, file: TopicFile, on_rotten: OnRotten | None = None) -> TopicFile:
+def put_topic(store: ObjectStore, keys: Keys, file: TopicFile, on_rotten: OnCorrupt | None = None) -> TopicFile:
     """Create or update the file by compare-and-swap, and return what is stored. An unchanged file costs one GET.
 
     A stored tombstone is kept, and the partition count never decreases. A corrupt file is replaced after *on_rotten*

@@ -15,12 +15,12 @@ AAD_BYTES = 32
 _NONCE_BYTES = 12
 _TAG_BYTES = 16
 Bytes = bytes | bytearray | memoryview
-SEAL_BYTES = _NONCE_BYTES + _TAG_BYTES
+ENCRYPTION_OVERHEAD_BYTES = _NONCE_BYTES + _TAG_BYTES
 """The size that encryption adds: a leading nonce and a trailing tag."""
 
 
 @dataclass(frozen=True, slots=True)
-class Secret:
+class SegmentCipher:
     """Encrypts and decrypts the objects of one segment. Its key is never printed."""
 
     key: bytes = field(repr=False)
@@ -44,7 +44,7 @@ class Transform:
     """The transformations of one segment. With neither, its objects are identical to the local files."""
 
     compressed: bool = False
-    secret: Secret | None = None
+    secret: SegmentCipher | None = None
 
     @property
     def nothing(self) -> bool:

@@ -5,11 +5,11 @@ from dataclasses import dataclass
 from typing import Protocol, runtime_checkable
 
 from tierd.remote.store import DeleteOutcome, ObjectStore
-from tierd.remote.watched import WatchedStore
+from tierd.remote.watched import MonitoredStore
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Version:
+class ObjectVersion:
     """One version of an object, or a delete marker."""
 
     key: str
@@ -28,14 +28,14 @@ class VersionedStore(Protocol):
     def keeps_versions(self) -> bool:
         """Return whether versioning is or was enabled. Raise RemoteUnavailable or RequestRefused."""
 
-    def list_versions(self, prefix: str) -> Iterator[tuple[Version, ...]]:
+    def list_versions(self, prefix: str) -> Iterator[tuple[ObjectVersion, ...]]:
         """Yield the versions of each key, newest first."""
 
     def delete_versions(self, targets: Sequence[tuple[str, str]]) -> tuple[DeleteOutcome, ...]:
         """Permanently delete each (key, version id). Return one outcome per target, in order."""
 
 
-def versioned(store: ObjectStore) -> VersionedStore | None:
+def as_versioned_store(store: ObjectStore) -> VersionedStore | None:
     """Return the backend of *store* if it supports versioning, otherwise None."""
-    plain = store.plain if isinstance(store, WatchedStore) else store
+    plain = store.plain if isinstance(store, MonitoredStore) else store
     return plain if isinstance(plain, VersionedStore) else None

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from tierd.base.ids import PartitionId, Uuid
-from tierd.base.spans import Awaited
+from tierd.base.spans import PendingGap
 from tierd.remote.manifest import EpochStart
 
 
@@ -106,7 +106,7 @@ class ArchivedPartition:
     """The leader epochs and their start offsets, from the newest segment."""
     open_from: int | None = None
     """The first offset of the oldest transaction whose end marker is not in the bucket, or None if there is none."""
-    awaited: tuple[Awaited, ...] = ()
+    awaited: tuple[PendingGap, ...] = ()
     """In watch mode, the missing ranges whose loss is not accepted yet, because another instance may have them."""
 
     @property

@@ -15,13 +15,13 @@ from tierd.base.clock import Clock
 from tierd.base.errors import RemoteUnavailable
 from tierd.config.topic import MIB
 
-LEAST_BYTES = 64 * 1024
+MIN_PROGRESS_BYTES = 64 * 1024
 """A request must transfer this much within STALL_TIMEOUTS request timeouts, unless it finishes first."""
-QUIET = 2
-LONGEST = 6
+STALL_TIMEOUTS = 2
+MAX_ATTEMPT_TIMEOUTS = 6
 """The request timeouts that one attempt may take, plus one per MiB so that parts get through a slow link. For a small
 body, this plus RETRY_WINDOW_TIMEOUTS must stay below what `TiererOptions.settle_ms` assumes."""
-AGAIN_WITHIN = 3
+RETRY_WINDOW_TIMEOUTS = 3
 """A retry may start up to this many request timeouts after the first attempt, so a stalled attempt gets one."""
 
 _CHECKS_PER_TIMEOUT = 4
@@ -32,7 +32,7 @@ _COUNTS_OFFSET = 120
 
 
 @dataclass(slots=True, eq=False)
-class Watched:
+class WatchedRequest:
     """One request, or the read of one piece of a response. Times are monotonic."""
 
     begun_ms: int
@@ -50,19 +50,19 @@ class Watched:
 class _ThreadState(threading.local):
     """The current request and socket of a thread."""
 
-    request: Watched | None = None
+    request: WatchedRequest | None = None
     connection: socket.socket | None = None
 
 
 _THREAD = _ThreadState()
 
 
-def why_hung(one: Watched, moved: int | None, now_ms: int, timeout_ms: int) -> str | None:
+def find_stall_reason(one: WatchedRequest, moved: int | None, now_ms: int, timeout_ms: int) -> str | None:
     """Return why the request *one* must be aborted, or None. *moved* is its socket's byte count, if available."""
-    if now_ms - one.begun_ms > (LONGEST + one.size_bytes // MIB) * timeout_ms:
+    if now_ms - one.begun_ms > (MAX_ATTEMPT_TIMEOUTS + one.size_bytes // MIB) * timeout_ms:
         return f"not finished after {now_ms - one.begun_ms} ms"
     quiet_ms = now_ms - one.since_ms
-    if moved is None or one.may_be_quiet or quiet_ms <= QUIET * timeout_ms:
+    if moved is None or one.may_be_quiet or quiet_ms <= STALL_TIMEOUTS * timeout_ms:
         return None
     return f"only {moved - one.moved} bytes transferred in {quiet_ms} ms"
 
@@ -74,7 +74,7 @@ class Watchdog:
     clock: Clock
     timeout_ms: int
     _changed: threading.Condition = field(default_factory=threading.Condition)
-    _watched: set[Watched] = field(default_factory=set)
+    _watched: set[WatchedRequest] = field(default_factory=set)
     _thread: threading.Thread | None = None
     _closed: bool = False
 
@@ -97,7 +97,7 @@ class Watchdog:
     @contextmanager
     def _watch(self, size_bytes: int, *, may_be_quiet: bool) -> Iterator[None]:
         now_ms = self.clock.monotonic_ms()
-        request = Watched(
+        request = WatchedRequest(
             now_ms, may_be_quiet, _THREAD.connection, size_bytes, now_ms, _bytes_transferred(_THREAD.connection) or 0
         )
         _THREAD.request = request
@@ -113,7 +113,7 @@ class Watchdog:
             with self._changed:
                 self._watched.discard(request)
 
-    def _add(self, request: Watched) -> None:
+    def _add(self, request: WatchedRequest) -> None:
         with self._changed:
             self._watched.add(request)
             if self._thread is None:
@@ -132,12 +132,12 @@ class Watchdog:
                     self.look(request)
             self._thread = None
 
-    def look(self, one: Watched) -> None:
+    def look(self, one: WatchedRequest) -> None:
         """Abort the request *one* if it has stalled."""
         now_ms, moved = self.clock.monotonic_ms(), _bytes_transferred(one.connection)
-        if moved is not None and moved - one.moved >= LEAST_BYTES:
+        if moved is not None and moved - one.moved >= MIN_PROGRESS_BYTES:
             one.since_ms, one.moved = now_ms, moved
-        one.hung = one.hung or why_hung(one, moved, now_ms, self.timeout_ms)
+        one.hung = one.hung or find_stall_reason(one, moved, now_ms, self.timeout_ms)
         if one.hung is not None and one.connection is not None:
             with suppress(OSError):  # bypass SSLSocket.shutdown, so that the reader sees EOF and no other error
                 socket.socket.shutdown(one.connection, socket.SHUT_RDWR)
@@ -159,14 +159,14 @@ def _bytes_transferred(connection: socket.socket | None) -> int | None:
     return sum(_COUNTS.unpack_from(raw, _COUNTS_OFFSET)) if len(raw) == _COUNTS_OFFSET + _COUNTS.size else None
 
 
-def waited(pause_ms: int) -> None:
+def extend_deadline(pause_ms: int) -> None:
     """Exclude *pause_ms*, which this thread spent waiting for a rate limit, from its request's duration."""
     if (request := _THREAD.request) is not None:
         request.begun_ms += pause_ms
         request.since_ms += pause_ms
 
 
-def note(connection: socket.socket | None) -> None:
+def register_socket(connection: socket.socket | None) -> None:
     """Record the socket of this thread's request. *connection* is None if it is not connected yet."""
     if connection is None:
         return

@@ -18,7 +18,7 @@ Item = TypeVar("Item")
 _REFUSALS = (AccessRefused, BucketMissing, BucketFull, Throttled)
 
 
-class Calls:
+class AvailabilityTracker:
     """Records the calls in flight, and how long no call has received a usable response."""
 
     def __init__(self, clock: Clock) -> None:
@@ -79,10 +79,10 @@ class Calls:
         return 0 if begun_ms is None else self._clock.monotonic_ms() - begun_ms
 
 
-class WatchedUpload:
+class MonitoredUpload:
     """Reports the calls of an upload to an `AvailabilityTracker`."""
 
-    def __init__(self, upload: Upload, calls: Calls) -> None:
+    def __init__(self, upload: Upload, calls: AvailabilityTracker) -> None:
         self._upload = upload
         self._calls = calls
 
@@ -99,12 +99,12 @@ class WatchedUpload:
             self._upload.abort()
 
 
-class WatchedStore:
+class MonitoredStore:
     """Wraps the store *plain* and reports its calls to an `AvailabilityTracker`."""
 
     def __init__(self, plain: ObjectStore, clock: Clock) -> None:
         self.plain = plain
-        self.calls = Calls(clock)
+        self.calls = AvailabilityTracker(clock)
 
     def put(
         self,
@@ -123,9 +123,9 @@ class WatchedStore:
 
     def begin_upload(
         self, key: str, metadata: Mapping[str, str] | None = None, *, part_bytes: int = PART_BYTES
-    ) -> WatchedUpload:
+    ) -> MonitoredUpload:
         with self.calls.one():
-            return WatchedUpload(self.plain.begin_upload(key, metadata, part_bytes=part_bytes), self.calls)
+            return MonitoredUpload(self.plain.begin_upload(key, metadata, part_bytes=part_bytes), self.calls)
 
     def get(self, key: str, start: int | None = None, stop: int | None = None, *, if_match: str | None = None) -> bytes:
         with self.calls.one():

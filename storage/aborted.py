@@ -10,14 +10,14 @@ from tierd.storage.txnindex import ENTRY_BYTES, AbortedEntry, encode_txn_index, 
 from tierd.storage.view import AbortedTxn
 
 
-def torn_at(snapshot: bytes, offset: int, where: str) -> list[AbortedEntry]:
+def abort_open_transactions(snapshot: bytes, offset: int, where: str) -> list[AbortedEntry]:
     """Return abort entries for the transactions that *snapshot* has open at *offset*, where a gap starts. Their outcome
     and part of their records are unknown. Raises CorruptFile."""
     firsts = open_transactions(parse_snapshot(snapshot, where) if snapshot else ())
     return [AbortedEntry(producer_id, first, offset + at, first) for at, (first, producer_id) in enumerate(firsts)]
 
 
-class AbortedEntries:
+class AbortedTransactions:
     """Entries in marker order. Marker offsets and last stable offsets both ascend, which allows a binary search."""
 
     __slots__ = ("_firsts", "_markers", "_producers", "_stables")
@@ -31,7 +31,7 @@ class AbortedEntries:
             self.add(entry)
 
     @classmethod
-    def from_bytes(cls, raw: bytes, base: int, where: str, next_base: int | None) -> "AbortedEntries":
+    def from_bytes(cls, raw: bytes, base: int, where: str, next_base: int | None) -> "AbortedTransactions":
         """Parse the `.txnindex` of the segment [base, next_base). Raise CorruptFile if it is invalid or empty; a
         segment without aborts has no such file."""
         entries = parse_txn_index(raw, where)

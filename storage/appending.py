@@ -11,7 +11,7 @@ from tierd.storage.segment import Segment
 
 
 @dataclass(slots=True)
-class Appended:
+class AppendResult:
     """The offsets [first_offset, next_offset) assigned to a batch."""
 
     first_offset: int
@@ -21,7 +21,7 @@ class Appended:
     duplicate: bool = False
 
 
-def stamp(batch: memoryview, header: BatchHeader, settings: TopicSettings, now_ms: int) -> int | None:
+def apply_timestamp_type(batch: memoryview, header: BatchHeader, settings: TopicSettings, now_ms: int) -> int | None:
     """For LogAppendTime, set and return the broker's time. Otherwise clear that flag if the producer set it."""
     if settings.message_timestamp_type == "LogAppendTime":
         set_log_append_time(batch, 0, now_ms)
@@ -32,7 +32,7 @@ def stamp(batch: memoryview, header: BatchHeader, settings: TopicSettings, now_m
     return None
 
 
-def write_whole(active: Segment, batch: memoryview) -> None:
+def write_batch(active: Segment, batch: memoryview) -> None:
     """Append *batch* to the segment file, and truncate a partial write. Raises DiskFull, or StorageFailed if the state
     of the file is unknown."""
     writer = active.handle.writer()

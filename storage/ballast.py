@@ -39,7 +39,7 @@ def is_full(folder: Path) -> bool:
     return stat.f_bavail * stat.f_frsize < _MIN_FREE_BYTES or (stat.f_files > 0 and stat.f_favail == 0)
 
 
-def is_scarce(folder: Path) -> bool:
+def is_low_on_space(folder: Path) -> bool:
     """Return whether space is so low that optional writes must be skipped. Raises OSError."""
     stat = os.statvfs(folder)
     return stat.f_bavail * stat.f_frsize < 2 * ballast_bytes(folder)
@@ -55,21 +55,21 @@ def release(folder: Path) -> bool:
     return True
 
 
-def look(folder: Path) -> None:
+def update_ballast(folder: Path) -> None:
     """Release the ballast if free space is below its size, or create it if twice that is free. Raises OSError."""
     stat = os.statvfs(folder)
     size_bytes, free_bytes = ballast_bytes(folder), stat.f_bavail * stat.f_frsize
     path = folder / BALLAST
     if free_bytes < size_bytes:
         release(folder)
-    elif not is_scarce(folder) and not path.exists():
+    elif not is_low_on_space(folder) and not path.exists():
         _create(path, size_bytes)
 
 
-def keep(folder: Path) -> None:
+def maintain_ballast(folder: Path) -> None:
     """Call `update_ballast` and log any error. Meant to run periodically, in any thread."""
     try:
-        look(folder)
+        update_ballast(folder)
     except OSError as error:
         log.warning("cannot create or release the ballast file: %s", error, extra={"folder": str(folder)})
 

@@ -33,17 +33,17 @@ __all__ = [
     "HEADER_BYTES",
     "BatchHeader",
     "ControlType",
+    "assign_offset_and_epoch",
+    "batch_size_at",
     "check_crc",
     "clear_log_append_bit",
     "encode_batch",
     "encode_control_batch",
     "encode_header",
+    "iter_batches",
     "parse_control",
     "parse_header",
-    "patch",
     "set_log_append_time",
-    "size_at",
-    "walk",
 ]
 
 _I64 = struct.Struct(">q")
@@ -60,13 +60,13 @@ class ControlType(IntEnum):
     COMMIT = 1
 
 
-def size_at(buf: Buffer, position: int = 0) -> int:
+def batch_size_at(buf: Buffer, position: int = 0) -> int:
     """Return the total size of the batch at *position* according to its length field, in its first 12 bytes."""
     length: int = _I32.unpack_from(buf, position + 8)[0]
     return length + LENGTH_END
 
 
-def patch(buf: bytearray | memoryview, position: int, base_offset: int, leader_epoch: int) -> None:
+def assign_offset_and_epoch(buf: bytearray | memoryview, position: int, base_offset: int, leader_epoch: int) -> None:
     """Set the base offset and leader epoch of the batch at *position*. The CRC covers neither."""
     _I64.pack_into(buf, position, base_offset)
     _I32.pack_into(buf, position + LEADER_EPOCH_AT, leader_epoch)
@@ -87,10 +87,10 @@ def clear_log_append_bit(buf: bytearray | memoryview, position: int) -> None:
 
 
 def _update_crc(buf: bytearray | memoryview, position: int) -> None:
-    _U32.pack_into(buf, position + CRC_AT, actual_crc(buf, position, size_at(buf, position)))
+    _U32.pack_into(buf, position + CRC_AT, actual_crc(buf, position, batch_size_at(buf, position)))
 
 
-def walk(buf: Buffer, where: str = "") -> Iterator[tuple[int, BatchHeader]]:
+def iter_batches(buf: Buffer, where: str = "") -> Iterator[tuple[int, BatchHeader]]:
     """Yield the position and header of each batch, without checking CRCs. The batches must fill *buf* exactly:
     CorruptFile is raised at the first one that does not parse or fit."""
     view = memoryview(buf)

@@ -6,7 +6,7 @@ from crc32c import crc32c
 from typing_extensions import Buffer
 
 from tierd.base.errors import CorruptFile
-from tierd.storage.batch import size_at
+from tierd.storage.batch import batch_size_at
 from tierd.storage.header import (
     CRC_START,
     HEADER_BYTES,
@@ -23,7 +23,7 @@ from tierd.storage.index import MAX_RELATIVE
 from tierd.storage.legacy import resolve_wrapper
 
 
-class BatchCheck:
+class IncrementalBatchCheck:
     """Feed it the bytes of the batch from its first byte until `missing_bytes` is 0, then call `finish`.
 
     Only a v0 or v1 wrapper is buffered, because its first offset and record count are in its compressed value.
@@ -62,7 +62,7 @@ class BatchStream:
         self._ceiling = ceiling
         self._where = where
         self._head = bytearray()
-        self._check: BatchCheck | None = None
+        self._check: IncrementalBatchCheck | None = None
 
     @property
     def in_batch(self) -> bool:
@@ -102,12 +102,12 @@ class BatchStream:
             return MIN_BATCH_BYTES
         if self._head[MAGIC_AT] == MAGIC:
             return HEADER_BYTES
-        return min(max(size_at(self._head), MIN_BATCH_BYTES), HEADER_BYTES)
+        return min(max(batch_size_at(self._head), MIN_BATCH_BYTES), HEADER_BYTES)
 
-    def _begin(self, position: int, floor: int) -> BatchCheck:
+    def _begin(self, position: int, floor: int) -> IncrementalBatchCheck:
         head = bytes(self._head)
         try:
-            check = BatchCheck(parse_header(head))
+            check = IncrementalBatchCheck(parse_header(head))
         except CorruptFile as error:
             refuse_unknown_format(head, self._where, position, MAX_RELATIVE, floor)
             raise CorruptFile(self._where, position, error.reason) from error

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from tierd.base.ids import TopicPartition
-from tierd.storage.textfile import LINE_ENDS, encode_rows, number, parse_rows
+from tierd.storage.textfile import LINE_ENDS, encode_rows, parse_number, parse_rows
 
 _UNKNOWN_OFFSET = "-1"
 
@@ -17,11 +17,11 @@ def parse_checkpoint(raw: bytes, where: str = "") -> dict[TopicPartition, int]:
     """
     offsets: dict[TopicPartition, int] = {}
     for at, (topic, partition, offset) in parse_rows(raw, 3, where):
-        tp = TopicPartition(topic, number(partition, at, where))
+        tp = TopicPartition(topic, parse_number(partition, at, where))
         if offset == _UNKNOWN_OFFSET:
             offsets.pop(tp, None)
         else:
-            offsets[tp] = number(offset, at, where)
+            offsets[tp] = parse_number(offset, at, where)
     return offsets
 
 

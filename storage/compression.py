@@ -15,9 +15,9 @@ import zstandard
 from typing_extensions import Buffer
 
 from tierd.base.errors import CorruptFile
-from tierd.storage.zstdframes import frame_end
+from tierd.storage.zstdframes import zstd_frame_end
 
-PIECE_BYTES = 256 * 1024
+CHUNK_BYTES = 256 * 1024
 """The maximum size of a decompressed chunk. A snappy block can be larger, because it cannot be split."""
 LIMIT_BYTES = 256 * 1024 * 1024
 """The default limit of `decompress`. Kafka's default request limit is 100 MiB."""
@@ -48,7 +48,7 @@ class _DecodeError(Exception):
     """A decoding error, to which `decompress_chunks` adds the file and position."""
 
 
-def pieces(codec: int, data: Buffer, where: str = "", position: int = 0) -> Iterator[Buffer]:
+def decompress_chunks(codec: int, data: Buffer, where: str = "", position: int = 0) -> Iterator[Buffer]:
     """Yield the decompressed chunks of *data*. Raises CorruptFile, which reports *where* and *position*."""
     if codec == Codec.NONE:
         yield data
@@ -70,7 +70,7 @@ def decompress(
     if codec == Codec.NONE and memoryview(data).nbytes <= limit_bytes:
         return bytes(data)
     out = bytearray()
-    for piece in pieces(codec, data, where, position):
+    for piece in decompress_chunks(codec, data, where, position):
         out += piece
         if len(out) > limit_bytes:
             raise CorruptFile(where, position, f"more than {limit_bytes} bytes when decompressed")
@@ -136,9 +136,9 @@ def _decode_gzip(data: memoryview) -> Iterator[Buffer]:
     rest: Buffer = data
     while memoryview(rest).nbytes:
         member = zlib.decompressobj(_GZIP_WBITS)
-        yield member.decompress(rest, PIECE_BYTES)
+        yield member.decompress(rest, CHUNK_BYTES)
         while not member.eof:
-            piece = member.decompress(member.unconsumed_tail, PIECE_BYTES)
+            piece = member.decompress(member.unconsumed_tail, CHUNK_BYTES)
             if not piece and not member.unconsumed_tail and not member.eof:
                 raise _DecodeError("the stream is truncated")
             yield piece
@@ -181,11 +181,11 @@ def _decode_lz4(data: memoryview) -> Iterator[Buffer]:
     rest: Buffer | None = data
     while rest is not None and memoryview(rest).nbytes:
         frame = lz4.frame.LZ4FrameDecompressor()
-        yield frame.decompress(rest, max_length=PIECE_BYTES)
+        yield frame.decompress(rest, max_length=CHUNK_BYTES)
         while not frame.eof:
             if frame.needs_input:
                 raise _DecodeError("the stream is truncated")
-            yield frame.decompress(b"", max_length=PIECE_BYTES)
+            yield frame.decompress(b"", max_length=CHUNK_BYTES)
         rest = frame.unused_data
 
 
@@ -194,11 +194,11 @@ def _decode_zstd(data: memoryview) -> Iterator[Buffer]:
     at = 0
     while at < data.nbytes:
         # The library silently accepts a truncated frame, so find the end of the frame first.
-        stop = frame_end(data, at)
+        stop = zstd_frame_end(data, at)
         if stop is None:
             raise _DecodeError("the frame is truncated or invalid")
         with unpacker.stream_reader(data[at:stop], read_across_frames=False) as reader:
-            while piece := reader.read(PIECE_BYTES):
+            while piece := reader.read(CHUNK_BYTES):
                 yield piece
         at = stop
 

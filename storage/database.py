@@ -16,7 +16,7 @@ _ACCESS_CODES = frozenset({sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY, sql
 _DISK_CODES = frozenset({sqlite3.SQLITE_IOERR, sqlite3.SQLITE_CANTOPEN})
 """SQLite also reports these on a full disk, when it cannot create or extend the WAL or shared memory file."""
 _WAL_SUFFIXES = ("-wal", "-shm")
-BUSY_S = 5.0
+BUSY_TIMEOUT_S = 5.0
 
 
 class DatabaseDamaged(TierdError):
@@ -29,8 +29,8 @@ def open_database(path: Path, steps: Sequence[str], what: str) -> sqlite3.Connec
     Each of *steps* migrates the schema by one version. Raises DatabaseDamaged, DiskFull, OSError, and StartRefused if
     the schema is newer, another process has locked the file, or access is denied.
     """
-    with meanings(path, opening=True):
-        db = sqlite3.connect(path, timeout=BUSY_S, isolation_level=None, check_same_thread=False)
+    with translate_errors(path, opening=True):
+        db = sqlite3.connect(path, timeout=BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False)
         try:
             _migrate(db, path, steps, what)
         except BaseException:
@@ -60,7 +60,7 @@ def _migrate(db: sqlite3.Connection, path: Path, steps: Sequence[str], what: str
 @contextmanager
 def transaction(db: sqlite3.Connection, path: Path) -> Iterator[sqlite3.Connection]:
     """Run a durable transaction. Raises the errors of `translate_errors`, and sqlite3.IntegrityError."""
-    with meanings(path):
+    with translate_errors(path):
         try:
             db.execute("BEGIN IMMEDIATE")
             yield db
@@ -72,7 +72,7 @@ def transaction(db: sqlite3.Connection, path: Path) -> Iterator[sqlite3.Connecti
 
 
 @contextmanager
-def meanings(path: Path, *, opening: bool = False) -> Iterator[None]:
+def translate_errors(path: Path, *, opening: bool = False) -> Iterator[None]:
     """Translate SQLite errors to DatabaseDamaged, DiskFull, StartRefused or OSError, and pass on the others. A full
     disk also releases the ballast, so that a retry has space."""
     try:
@@ -103,7 +103,7 @@ def _translate(path: Path, error: sqlite3.Error, opening: bool) -> TierdError | 
     return None
 
 
-def set_aside(path: Path, mark: str = "broken") -> Path:
+def quarantine_database(path: Path, mark: str = "broken") -> Path:
     """Rename a corrupt or obsolete database and its WAL files, adding *mark*. Return the new path. Raises OSError."""
     target = path.with_name(f"{path.name}.{mark}-{os.getpid()}")
     for suffix in _WAL_SUFFIXES:  # first, so that a new database never finds the old WAL

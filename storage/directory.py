@@ -9,7 +9,7 @@ from pathlib import Path
 from uuid import uuid4
 
 from tierd.base.clock import Clock
-from tierd.base.disk import Disk, publish
+from tierd.base.disk import Disk, write_atomically
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.config.resolve import is_internal
 from tierd.config.topic import KIB, MIB, TopicSettings
@@ -17,30 +17,30 @@ from tierd.config.topic_names import KRAFT_LOG
 from tierd.storage import names
 from tierd.storage.context import LogContext
 from tierd.storage.dirlock import DirectoryLock
-from tierd.storage.doomed import Doomed, Leaving
+from tierd.storage.doomed import PartitionDeleter, PendingDeletion
 from tierd.storage.fdcache import FdCache
 from tierd.storage.flush import flush_all
-from tierd.storage.folder_copy import FolderCopy
-from tierd.storage.folders import make_folder
+from tierd.storage.folder_copy import PartitionCopy
+from tierd.storage.folders import make_directory
 from tierd.storage.gaps import GapFile
-from tierd.storage.health import DirectoryHealth, WatchedDisk
-from tierd.storage.identity import identify, stand_in_id, topic_id_of, write_topic_id
+from tierd.storage.health import DirectoryHealth, MonitoredDisk
+from tierd.storage.identity import load_or_assign_identity, placeholder_topic_id, read_topic_id, write_topic_id
 from tierd.storage.indexcache import IndexCache
 from tierd.storage.inspection import list_log_directory
-from tierd.storage.loader import Checkpoints, LoadedLog, load_log
+from tierd.storage.loader import LoadedLog, PartitionCheckpoints, load_log
 from tierd.storage.log import Log
 from tierd.storage.metadata import ZOOKEEPER_VERSION, encode_clean_shutdown
-from tierd.storage.offset_files import OffsetFiles
-from tierd.storage.opening import Found, open_logs
-from tierd.storage.progress import Meter, OnProgress, no_progress
-from tierd.storage.remaking import RemadeIndexes, remake
-from tierd.storage.repairs import Repairs
+from tierd.storage.offset_files import OffsetCheckpoints
+from tierd.storage.opening import PartitionToLoad, load_logs
+from tierd.storage.progress import LoadProgressMeter, OnProgress, no_progress
+from tierd.storage.remaking import RebuiltIndexes, stage_rebuilt_indexes
+from tierd.storage.repairs import RepairQueue
 from tierd.storage.reserve import DiskReserve
 from tierd.storage.segment import Segment
-from tierd.storage.setaside import SetAside
-from tierd.storage.starts import LogStarts
-from tierd.storage.trash import Trash
-from tierd.storage.txn_rebuild import remake_aborted
+from tierd.storage.setaside import Quarantine
+from tierd.storage.starts import LogStartCheckpoint
+from tierd.storage.trash import DelayedFileDeleter
+from tierd.storage.txn_rebuild import rebuild_txn_index
 
 log = logging.getLogger(__name__)
 
@@ -71,7 +71,7 @@ class LogDirectory:
         self.path = path
         self.health = DirectoryHealth(path)
         """Records a disk failure, which takes the directory offline until the next restart."""
-        disk = WatchedDisk(disk, self.health)
+        disk = MonitoredDisk(disk, self.health)
         self.logs: dict[TopicPartition, Log] = {}
         self.unidentified: dict[TopicPartition, Path] = {}
         """The partition directories whose topic id is unknown."""
@@ -82,20 +82,20 @@ class LogDirectory:
         self._disk = disk
         self._clock = clock
         self._lock = lock
-        self._files = OffsetFiles(path, disk)
-        self.starts = LogStarts(self._files, self.logs)
+        self._files = OffsetCheckpoints(path, disk)
+        self.starts = LogStartCheckpoint(self._files, self.logs)
         self._kept_rows: dict[str, dict[TopicPartition, int]] = {}
         self._reserve_bytes = reserve
         self._fds = FdCache()
-        self.set_aside = SetAside(set_aside, disk)
-        self.trash = Trash(disk, clock)
-        self.doomed = Doomed(path, disk, clock)
-        self.repairs = Repairs()
+        self.set_aside = Quarantine(set_aside, disk)
+        self.trash = DelayedFileDeleter(disk, clock)
+        self.doomed = PartitionDeleter(path, disk, clock)
+        self.repairs = RepairQueue()
         self.context = LogContext(
             disk=disk,
             clock=clock,
             fds=self._fds,
-            indexes=IndexCache(self._rebuild_indexes, partial(remake_aborted, disk, self.set_aside), self.repairs),
+            indexes=IndexCache(self._rebuild_indexes, partial(rebuild_txn_index, disk, self.set_aside), self.repairs),
             repairs=self.repairs,
             remake=self._rebuild_indexes,
             reserve=DiskReserve(path, disk, clock, reserve),
@@ -148,10 +148,10 @@ class LogDirectory:
     ) -> "LogDirectory":
         """Create the directory if needed, lock it and establish its identity. No log is read or changed. Raises
         DiskFull, OSError, and StartRefused if it is locked or belongs to another node or cluster."""
-        make_folder(disk, path)
+        make_directory(disk, path)
         self = cls(path, disk, clock, DirectoryLock(path), set_aside, reserve_bytes)
         try:
-            meta = identify(path, disk, node_id, cluster_id)
+            meta = load_or_assign_identity(path, disk, node_id, cluster_id)
             assert meta.directory_id is not None
             assert meta.cluster_id is not None
             self.directory_id, self.cluster_id = meta.directory_id, meta.cluster_id
@@ -181,18 +181,20 @@ class LogDirectory:
         starts = self._files.read(names.LOG_START_CHECKPOINT)
         to_load = []
         for tp, directory in sorted(self._list_partitions().items()):
-            given = Checkpoints(clean=clean, recovery_point=points.get(tp, 0), log_start=starts.get(tp))
+            given = PartitionCheckpoints(clean=clean, recovery_point=points.get(tp, 0), log_start=starts.get(tp))
             topic_id, settings = self._resolve_topic_id(tp, directory, topic_id_for), settings_for(tp)
             if topic_id is None and tp in self.unidentified and any(directory.glob(f"*{names.Suffix.LOG}")):
-                topic_id, settings = stand_in_id(tp.topic), replace(settings, remote_storage_enable=False)
+                topic_id, settings = placeholder_topic_id(tp.topic), replace(settings, remote_storage_enable=False)
             if topic_id is not None:
-                partition = Found(name=tp, topic_id=topic_id, directory=directory, settings=settings, given=given)
+                partition = PartitionToLoad(
+                    name=tp, topic_id=topic_id, directory=directory, settings=settings, given=given
+                )
                 to_load.append(partition)
         for topic, count in Counter(tp.topic for tp in self.unidentified).items():
             fields = {"topic": topic, "partitions": count}
             log.error("topic has no id and is read-only; see `tierd assign-ids --help`", extra=fields)
-        meter = Meter(self.path, len(to_load), on_progress)
-        for partition, loaded in zip(to_load, open_logs(self.context, to_load, meter), strict=True):
+        meter = LoadProgressMeter(self.path, len(to_load), on_progress)
+        for partition, loaded in zip(to_load, load_logs(self.context, to_load, meter), strict=True):
             opened = self._build_log(partition, loaded)
             if partition.name in self.unidentified:
                 self._register_read_only(opened)
@@ -229,11 +231,11 @@ class LogDirectory:
         return dict(listing.partitions)
 
     def _resolve_topic_id(self, tp: TopicPartition, directory: Path, topic_id_for: TopicIdFor) -> Uuid | None:
-        known = topic_id_of(directory)
+        known = read_topic_id(directory)
         topic_id = known or topic_id_for(tp)
-        if is_internal(tp.topic) and (topic_id is None or topic_id_for(tp) == stand_in_id(tp.topic)):
+        if is_internal(tp.topic) and (topic_id is None or topic_id_for(tp) == placeholder_topic_id(tp.topic)):
             # Internal topics are never archived, so they need no real id, and Kafka remains free to assign one.
-            return stand_in_id(tp.topic)
+            return placeholder_topic_id(tp.topic)
         if topic_id is None and tp.topic == KRAFT_LOG:
             self.strange.append(directory.name)
         elif topic_id is None:
@@ -245,7 +247,7 @@ class LogDirectory:
         return topic_id
 
     def _placeholder_gap_file(self, tp: TopicPartition) -> GapFile:
-        return self.set_aside.gap_file(tp, stand_in_id(tp.topic))
+        return self.set_aside.gap_file(tp, placeholder_topic_id(tp.topic))
 
     def _register_read_only(self, opened: Log) -> None:
         """Make *opened* read-only, and flush it if its records are otherwise invisible. Raises TierdError."""
@@ -256,7 +258,7 @@ class LogDirectory:
             job.run()
             opened.flushed(job)
 
-    def _build_log(self, partition: Found, loaded: LoadedLog) -> Log:
+    def _build_log(self, partition: PartitionToLoad, loaded: LoadedLog) -> Log:
         for cut in loaded.cuts:
             fields = {
                 "partition": str(partition.name),
@@ -274,9 +276,9 @@ class LogDirectory:
             log.error("offsets are lost", extra={"partition": str(partition.name), "start": start, "stop": stop})
         return opened
 
-    def _rebuild_indexes(self, segment: Segment, size_bytes: int) -> RemadeIndexes:
+    def _rebuild_indexes(self, segment: Segment, size_bytes: int) -> RebuiltIndexes:
         log.warning("rebuilding a missing or corrupt index", extra={"log": segment.where})
-        return remake(self._disk, segment, _REBUILD_INTERVAL_BYTES, size_bytes)
+        return stage_rebuilt_indexes(self._disk, segment, _REBUILD_INTERVAL_BYTES, size_bytes)
 
     # -- creating and deleting partitions --
 
@@ -290,10 +292,10 @@ class LogDirectory:
             self._files.strike(name, tp)
         self._placeholder_gap_file(tp).forget()
         self._disk.mkdir(directory)
-        if not is_internal(tp.topic) or topic_id != stand_in_id(tp.topic):
+        if not is_internal(tp.topic) or topic_id != placeholder_topic_id(tp.topic):
             write_topic_id(directory, self._disk, topic_id)
-        given = Checkpoints(clean=True, log_start=0)
-        found = Found(name=tp, topic_id=topic_id, directory=directory, settings=settings, given=given)
+        given = PartitionCheckpoints(clean=True, log_start=0)
+        found = PartitionToLoad(name=tp, topic_id=topic_id, directory=directory, settings=settings, given=given)
         return self._build_log(found, load_log(self.context, directory, tp, topic_id, settings, given))
 
     def adopt(self, made: Log) -> None:
@@ -313,7 +315,7 @@ class LogDirectory:
         """Delete a partition by durably renaming its directory to a `-delete` name. `purge` removes the files."""
         self.doomed.doom(self.withdraw(tp))
 
-    def withdraw(self, tp: TopicPartition) -> Leaving:
+    def withdraw(self, tp: TopicPartition) -> PendingDeletion:
         """Close a log and remove it from `logs`. The caller must pass the result to `doomed`."""
         self.logs[tp].close()
         self.logs[tp].forget()
@@ -323,10 +325,10 @@ class LogDirectory:
         """Like `remove`, but leave the log open because it has moved to another data directory."""
         self.doomed.doom(self._detach(tp))
 
-    def _detach(self, tp: TopicPartition) -> Leaving:
+    def _detach(self, tp: TopicPartition) -> PendingDeletion:
         removed = self.logs.pop(tp)
         self.starts.forget(tp)
-        return Leaving(tp, names.partition_directory(tp), removed.settings.file_delete_delay_ms)
+        return PendingDeletion(tp, names.partition_directory(tp), removed.settings.file_delete_delay_ms)
 
     def purge(self) -> int:
         """Unlink deleted files whose delay has passed, and return their number. Any thread, one call at a time."""
@@ -334,12 +336,12 @@ class LogDirectory:
 
     # -- moving a partition here: `copy_of`, copy rounds, `take_in`, then `let_go` on the source --
 
-    def copy_of(self, found: Log, home: "LogDirectory") -> FolderCopy:
+    def copy_of(self, found: Log, home: "LogDirectory") -> PartitionCopy:
         """Prepare to copy the log *found* from *home* into a `-future` directory here."""
         folder = names.marked_directory(found.name, uuid4(), names.DirectoryMark.FUTURE)
-        return FolderCopy(found.directory, self.path / folder, self._disk, home.health, self._reserve_bytes)
+        return PartitionCopy(found.directory, self.path / folder, self._disk, home.health, self._reserve_bytes)
 
-    def take_in(self, found: Log, copy: FolderCopy) -> None:
+    def take_in(self, found: Log, copy: PartitionCopy) -> None:
         """Rename the complete, durable *copy* to the partition's name and switch the log to it. After DiskFull or
         OSError the log still uses its old directory, although the rename may have happened."""
         directory = self.path / names.partition_directory(found.name)
@@ -353,7 +355,7 @@ class LogDirectory:
     def discard(self, tp: TopicPartition, name: str) -> None:
         """Delete the directory *name* of an abandoned move, if it exists. Raises OSError."""
         if (self.path / name).is_dir():
-            self.doomed.doom(Leaving(tp, name, 0))
+            self.doomed.doom(PendingDeletion(tp, name, 0))
 
     # -- checkpoints --
 
@@ -392,7 +394,7 @@ class LogDirectory:
         try:
             if clean and self.health.reason is None and flush_all((*self.logs.values(), *self.read_only.values())):
                 self.write_checkpoints()
-                publish(self._disk, self.path / names.CLEAN_SHUTDOWN, encode_clean_shutdown(_NO_BROKER_EPOCH))
+                write_atomically(self._disk, self.path / names.CLEAN_SHUTDOWN, encode_clean_shutdown(_NO_BROKER_EPOCH))
         finally:
             for partition_log in (*self.logs.values(), *self.read_only.values()):
                 partition_log.close()

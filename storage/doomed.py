@@ -14,7 +14,7 @@ from tierd.storage import names
 
 
 @dataclass(frozen=True, slots=True)
-class Leaving:
+class PendingDeletion:
     """A partition directory to delete, with its current name and the delay before its files are removed."""
 
     partition: TopicPartition
@@ -22,7 +22,7 @@ class Leaving:
     delay_ms: int
 
 
-class Doomed:
+class PartitionDeleter:
     """Deletes the partition directories of one data directory. Usable from any thread."""
 
     def __init__(self, path: Path, disk: Disk, clock: Clock) -> None:
@@ -35,12 +35,12 @@ class Doomed:
         """Queue a `-delete` directory left by an earlier run."""
         self._waiting.append((0, directory))
 
-    def doom(self, leaving: Leaving) -> None:
+    def doom(self, leaving: PendingDeletion) -> None:
         """Durably rename the directory and queue it for `purge`. Raises DiskFull, OSError."""
         self._rename(leaving)
         self._disk.fsync_dir(self._path)
 
-    def doom_all(self, leaving: Iterable[Leaving]) -> dict[TopicPartition, DiskFull | OSError]:
+    def doom_all(self, leaving: Iterable[PendingDeletion]) -> dict[TopicPartition, DiskFull | OSError]:
         """Like `doom` for many directories with one fsync. Return the errors of those not durably renamed."""
         failed: dict[TopicPartition, DiskFull | OSError] = {}
         renamed = []
@@ -57,7 +57,7 @@ class Doomed:
             failed |= dict.fromkeys(renamed, error)
         return failed
 
-    def _rename(self, leaving: Leaving) -> None:
+    def _rename(self, leaving: PendingDeletion) -> None:
         target = self._path / names.marked_directory(leaving.partition, uuid4(), names.DirectoryMark.DELETE)
         self._disk.replace(self._path / leaving.folder, target)
         self._waiting.append((self._clock.monotonic_ms() + leaving.delay_ms, target))

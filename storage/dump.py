@@ -23,15 +23,15 @@ from tierd.storage.snapshot import parse_snapshot
 from tierd.storage.timeindex import TimeIndex, parse_time_index
 from tierd.storage.txnindex import parse_txn_index
 
-Fact = str | int | bool | None | dict[str, str] | list[list["Fact"]]
+DumpValue = str | int | bool | None | dict[str, str] | list[list["Fact"]]
 
 
 @dataclass(frozen=True, slots=True)
-class Line:
+class DumpLine:
     """One entry of a file. The kind `problem` reports corruption."""
 
     kind: str
-    facts: dict[str, Fact]
+    facts: dict[str, DumpValue]
 
     @property
     def is_problem(self) -> bool:
@@ -47,7 +47,7 @@ _CHECKPOINTS = (
 )
 
 
-def dump_file(path: Path, *, records: bool = False) -> Iterator[Line]:
+def dump_file(path: Path, *, records: bool = False) -> Iterator[DumpLine]:
     """Yield the entries of a file, or one `unknown` line if it is not a Kafka file. With *records*, also decode the
     records of a `.log`. Raises OSError."""
     suffix, base = _classify(path.name)
@@ -60,7 +60,7 @@ def dump_file(path: Path, *, records: bool = False) -> Iterator[Line]:
         return
     parse = _BY_SUFFIX.get(suffix) if suffix else _BY_NAME.get(path.name)
     if parse is None:
-        yield Line("unknown", {"bytes": path.stat().st_size})
+        yield DumpLine("unknown", {"bytes": path.stat().st_size})
     else:
         yield from _report_corruption(parse(path.read_bytes(), path.name))
 
@@ -75,7 +75,7 @@ def files_under(path: Path) -> Iterator[Path]:
         yield from (Path(folder, name) for name in sorted(files))
 
 
-def as_text(line: Line) -> str:
+def as_text(line: DumpLine) -> str:
     """Format *line* as `kind key=value ...`, omitting None and False."""
     shown = (
         f"{key}={_format_value(value)}" for key, value in line.facts.items() if value is not None and value is not False
@@ -83,11 +83,11 @@ def as_text(line: Line) -> str:
     return " ".join((line.kind, *shown))
 
 
-def as_json(path: Path, line: Line) -> str:
+def as_json(path: Path, line: DumpLine) -> str:
     return json.dumps({"file": str(path), "kind": line.kind, **line.facts})
 
 
-def _format_value(value: Fact) -> str:
+def _format_value(value: DumpValue) -> str:
     if isinstance(value, str):
         if re.fullmatch(r"[\w.:/+-]+", value):
             return value
@@ -104,14 +104,14 @@ def _classify(name: str) -> tuple[names.Suffix | None, int | None]:
     return (names.Suffix(suffix), None) if suffix in set(names.Suffix) else (None, None)
 
 
-def _report_corruption(lines: Iterable[Line]) -> Iterator[Line]:
+def _report_corruption(lines: Iterable[DumpLine]) -> Iterator[DumpLine]:
     try:
         yield from lines
     except CorruptFile as error:
-        yield Line(PROBLEM, {"position": error.position, "reason": error.reason})
+        yield DumpLine(PROBLEM, {"position": error.position, "reason": error.reason})
 
 
-def _log(path: Path, base: int | None, records: bool) -> Iterator[Line]:
+def _log(path: Path, base: int | None, records: bool) -> Iterator[DumpLine]:
     size_bytes = path.stat().st_size
     with path.open("rb", buffering=0) as file:
         fd = file.fileno()
@@ -126,7 +126,7 @@ def _log(path: Path, base: int | None, records: bool) -> Iterator[Line]:
                     _record(record, header) for record in iter_records(batch, header, path.name)
                 )
         if scan.problem is not None and _is_preallocated(fd, scan.good_bytes, size_bytes):
-            yield Line("room", {"position": scan.good_bytes, "bytes": size_bytes - scan.good_bytes})
+            yield DumpLine("room", {"position": scan.good_bytes, "bytes": size_bytes - scan.good_bytes})
         else:
             scan.require_whole()
 
@@ -141,8 +141,8 @@ def _is_preallocated(fd: int, position: int, stop: int) -> bool:
     return True
 
 
-def _batch(position: int, header: BatchHeader) -> Line:
-    return Line(
+def _batch(position: int, header: BatchHeader) -> DumpLine:
+    return DumpLine(
         "batch",
         {
             "position": position,
@@ -167,8 +167,8 @@ def _batch(position: int, header: BatchHeader) -> Line:
     )
 
 
-def _record(record: Record, header: BatchHeader) -> Line:
-    fields: dict[str, Fact] = {"offset": record.offset, "timestamp_ms": record.timestamp_ms}
+def _record(record: Record, header: BatchHeader) -> DumpLine:
+    fields: dict[str, DumpValue] = {"offset": record.offset, "timestamp_ms": record.timestamp_ms}
     if header.control:
         kind, epoch = parse_control(record)
         fields["control"] = ControlType(kind).name.lower() if kind in set(ControlType) else kind
@@ -180,10 +180,10 @@ def _record(record: Record, header: BatchHeader) -> Line:
             fields["headers"] = [
                 [_readable(name.encode("utf-8", "surrogateescape")), _readable(value)] for name, value in record.headers
             ]
-    return Line("record", fields)
+    return DumpLine("record", fields)
 
 
-def _readable(field: bytes | None) -> Fact:
+def _readable(field: bytes | None) -> DumpValue:
     """Return *field* as text if it is valid UTF-8, and as base64 otherwise."""
     if field is None:
         return None
@@ -197,61 +197,61 @@ def _optional(number: int) -> int | None:
     return None if number == -1 else number
 
 
-def _index(raw: bytes, base: int, where: str) -> Iterator[Line]:
+def _index(raw: bytes, base: int, where: str) -> Iterator[DumpLine]:
     for entry in OffsetIndex(raw, base).good():
-        yield Line("index", {"offset": entry.offset, "position": entry.position})
+        yield DumpLine("index", {"offset": entry.offset, "position": entry.position})
     parse_index(raw, base, where)
 
 
-def _time_index(raw: bytes, base: int, where: str) -> Iterator[Line]:
+def _time_index(raw: bytes, base: int, where: str) -> Iterator[DumpLine]:
     for entry in TimeIndex(raw, base).good():
-        yield Line("timeindex", {"timestamp_ms": entry.timestamp_ms, "offset": entry.offset})
+        yield DumpLine("timeindex", {"timestamp_ms": entry.timestamp_ms, "offset": entry.offset})
     parse_time_index(raw, base, where)
 
 
-def _snapshot(raw: bytes, where: str) -> Iterator[Line]:
+def _snapshot(raw: bytes, where: str) -> Iterator[DumpLine]:
     for entry in parse_snapshot(raw, where):
-        yield Line("producer", asdict(entry))
+        yield DumpLine("producer", asdict(entry))
 
 
-def _txn_index(raw: bytes, where: str) -> Iterator[Line]:
+def _txn_index(raw: bytes, where: str) -> Iterator[DumpLine]:
     for entry in parse_txn_index(raw, where):
-        yield Line("aborted", asdict(entry))
+        yield DumpLine("aborted", asdict(entry))
 
 
-def _epochs(raw: bytes, where: str) -> Iterator[Line]:
+def _epochs(raw: bytes, where: str) -> Iterator[DumpLine]:
     for entry in parse_epochs(raw, where):
-        yield Line("epoch", {"epoch": entry.epoch, "start_offset": entry.start_offset})
+        yield DumpLine("epoch", {"epoch": entry.epoch, "start_offset": entry.start_offset})
 
 
-def _checkpoint(raw: bytes, where: str) -> Iterator[Line]:
+def _checkpoint(raw: bytes, where: str) -> Iterator[DumpLine]:
     for tp, offset in parse_checkpoint(raw, where).items():
-        yield Line("checkpoint", {"topic": tp.topic, "partition": tp.partition, "offset": offset})
+        yield DumpLine("checkpoint", {"topic": tp.topic, "partition": tp.partition, "offset": offset})
 
 
-def _partition_metadata(raw: bytes, where: str) -> Iterator[Line]:
-    yield Line("partition", {"topic_id": str(parse_partition_metadata(raw, where))})
+def _partition_metadata(raw: bytes, where: str) -> Iterator[DumpLine]:
+    yield DumpLine("partition", {"topic_id": str(parse_partition_metadata(raw, where))})
 
 
-def _meta_properties(raw: bytes, where: str) -> Iterator[Line]:
+def _meta_properties(raw: bytes, where: str) -> Iterator[DumpLine]:
     meta = parse_meta_properties(raw, where)
     directory_id = None if meta.directory_id is None else str(meta.directory_id)
-    yield Line("meta", {"node_id": meta.node_id, "cluster_id": meta.cluster_id, "directory_id": directory_id})
+    yield DumpLine("meta", {"node_id": meta.node_id, "cluster_id": meta.cluster_id, "directory_id": directory_id})
 
 
-def _clean_shutdown(raw: bytes, where: str) -> Iterator[Line]:
-    yield Line("clean_shutdown", {"broker_epoch": parse_clean_shutdown(raw, where)})
+def _clean_shutdown(raw: bytes, where: str) -> Iterator[DumpLine]:
+    yield DumpLine("clean_shutdown", {"broker_epoch": parse_clean_shutdown(raw, where)})
 
 
-_WITH_BASE: dict[names.Suffix, Callable[[bytes, int, str], Iterator[Line]]] = {
+_WITH_BASE: dict[names.Suffix, Callable[[bytes, int, str], Iterator[DumpLine]]] = {
     names.Suffix.INDEX: _index,
     names.Suffix.TIME_INDEX: _time_index,
 }
-_BY_SUFFIX: dict[names.Suffix, Callable[[bytes, str], Iterator[Line]]] = {
+_BY_SUFFIX: dict[names.Suffix, Callable[[bytes, str], Iterator[DumpLine]]] = {
     names.Suffix.SNAPSHOT: _snapshot,
     names.Suffix.TXN_INDEX: _txn_index,
 }
-_BY_NAME: dict[str, Callable[[bytes, str], Iterator[Line]]] = {
+_BY_NAME: dict[str, Callable[[bytes, str], Iterator[DumpLine]]] = {
     names.LEADER_EPOCH_CHECKPOINT: _epochs,
     names.PARTITION_METADATA: _partition_metadata,
     names.META_PROPERTIES: _meta_properties,

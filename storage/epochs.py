@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 
 from tierd.base.errors import CorruptFile
-from tierd.storage.textfile import encode_rows, number, parse_rows
+from tierd.storage.textfile import encode_rows, parse_number, parse_rows
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -17,7 +17,7 @@ class EpochEntry:
 def parse_epochs(raw: bytes, where: str = "") -> list[EpochEntry]:
     """Parse a leader epoch checkpoint. Raise CorruptFile unless epochs increase and offsets do not decrease."""
     entries = [
-        EpochEntry(number(epoch, at, where), number(start, at, where))
+        EpochEntry(parse_number(epoch, at, where), parse_number(start, at, where))
         for at, (epoch, start) in parse_rows(raw, 2, where)
     ]
     for before, after in pairwise(entries):

@@ -26,7 +26,7 @@ class UnknownFormat(CorruptFile):
         self.magic = magic
 
 
-class Repairing(TierdError):
+class RepairInProgress(TierdError):
     """A background thread is repairing the requested segment. Retry when it has finished."""
 
 
@@ -106,7 +106,7 @@ class ReadFailed(TierdError):
     """A Kafka broker's files cannot be read. This does not indicate a failure of tierd's own disks."""
 
 
-class FlushPutOff(TierdError):
+class FlushDeferred(TierdError):
     """A file could not be opened for fsync because of the open file limit. Retrying is safe."""
 
 

@@ -92,7 +92,7 @@ class FdCache:
 
     def __init__(self, limit: int | None = None) -> None:
         """*limit* defaults to a share of the process's open file limit."""
-        self._limit = descriptors.for_logs() if limit is None else limit
+        self._limit = descriptors.max_open_log_files() if limit is None else limit
         self._open: OrderedDict[FileHandle, None] = OrderedDict()
         self.touch = self._open.move_to_end
 

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING
 from tierd.base.disk import Disk
 from tierd.base.errors import DiskFull, TierdError
 from tierd.config.topic import TopicSettings
-from tierd.storage.errors import FlushPutOff, StorageFailed
+from tierd.storage.errors import FlushDeferred, StorageFailed
 from tierd.storage.names import PARTITION_METADATA, Suffix, snapshot_file
 from tierd.storage.segment import Segment
-from tierd.storage.segments import Segments
+from tierd.storage.segments import SegmentList
 
 if TYPE_CHECKING:
     from tierd.storage.log import Log
@@ -63,7 +63,7 @@ class FlushJob:
         except (OSError, DiskFull) as error:
             if isinstance(error, OSError) and error.errno in _NO_DESCRIPTOR:
                 self.put_off = True
-                raise FlushPutOff(f"flush of {self.directory} is deferred: {error}") from error
+                raise FlushDeferred(f"flush of {self.directory} is deferred: {error}") from error
             self.failed = True
             raise StorageFailed(f"{self.directory}: flush failed: {error}; restart to recover from the disk") from error
 
@@ -74,7 +74,7 @@ class FlushJob:
             return  # the file is optional, or its segment or partition was deleted meanwhile
 
 
-class Durability:
+class FlushState:
     """Tracks how much of one log is durable. Event loop thread only."""
 
     __slots__ = ("_is_name_durable", "_parent", "_snapshot_base", "flushed_ms", "point", "sealed")
@@ -93,7 +93,7 @@ class Durability:
         """Monotonic time of the last flush."""
 
     def job(
-        self, segments: Segments, disk: Disk, *, active_to: int | None = None, closing: bool = False
+        self, segments: SegmentList, disk: Disk, *, active_to: int | None = None, closing: bool = False
     ) -> FlushJob | None:
         """Return a job for the unflushed closed segments, or None if there is nothing to flush. *active_to*, the log
         end offset, adds the active `.log`; *closing* adds its other files too."""
@@ -117,7 +117,7 @@ class Durability:
             files.append(active.directory / PARTITION_METADATA)
         return FlushJob(upto, active.base, active.directory, disk, tuple(files), names, self._parent)
 
-    def memory_below(self, segments: Segments, disk: Disk, offset: int) -> Callable[[], None] | None:
+    def memory_below(self, segments: SegmentList, disk: Disk, offset: int) -> Callable[[], None] | None:
         """See `Log.memory_below`."""
         base = segments[segments.find(offset)].base
         if base <= max(self.sealed, self._snapshot_base, segments.first.base):

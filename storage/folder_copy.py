@@ -15,7 +15,7 @@ from pathlib import Path
 
 from tierd.base.disk import Disk, DiskFile
 from tierd.base.errors import CorruptFile, DiskFull, TierdError
-from tierd.storage.folders import make_folder
+from tierd.storage.folders import make_directory
 from tierd.storage.health import DirectoryHealth
 from tierd.storage.names import (
     LEADER_EPOCH_CHECKPOINT,
@@ -42,7 +42,7 @@ class _CopiedLog:
     size_bytes: int
 
 
-class FolderCopy:
+class PartitionCopy:
     """Copies the partition directory *source* to *target* through *disk*. Read errors are reported to *health*."""
 
     def __init__(self, source: Path, target: Path, disk: Disk, health: DirectoryHealth, reserve_bytes: int) -> None:
@@ -61,7 +61,7 @@ class FolderCopy:
 
     def begin(self) -> None:
         """Create the target directory. Raises DiskFull, OSError."""
-        make_folder(self._disk, self.target)
+        make_directory(self._disk, self.target)
 
     def round(self, active: str, active_bytes: int, stopping: Callable[[], bool] = lambda: False) -> int:
         """Bring the copy up to date, and return the number of `.log` bytes copied.

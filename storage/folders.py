@@ -5,7 +5,7 @@ from pathlib import Path
 from tierd.base.disk import Disk
 
 
-def make_folder(disk: Disk, path: Path) -> None:
+def make_directory(disk: Disk, path: Path) -> None:
     """Durably create *path* and its missing parents. Raises DiskFull, OSError."""
     missing = [folder for folder in (path, *path.parents) if not folder.exists()]
     disk.mkdir(path)

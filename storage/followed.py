@@ -13,16 +13,21 @@ from typing import TypeVar
 
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import TopicPartition, Uuid
-from tierd.base.spans import Awaited
+from tierd.base.spans import PendingGap
 from tierd.config.topic import TopicSettings
 from tierd.storage.context import LogContext
 from tierd.storage.epochs import EpochEntry
 from tierd.storage.errors import OffsetOutOfRange, ReadFailed
-from tierd.storage.followed_end import GrowingEnd
-from tierd.storage.followed_files import context_for_others, look_for_aborts, measure_closed, segments_in
-from tierd.storage.lineage import Lineage
+from tierd.storage.followed_end import ActiveSegmentTail
+from tierd.storage.followed_files import (
+    detect_txn_index,
+    list_kafka_segments,
+    make_read_only_context,
+    measure_closed_segment,
+)
+from tierd.storage.lineage import LeaderEpochCache
 from tierd.storage.log import Log
-from tierd.storage.log_read import is_latest
+from tierd.storage.log_read import is_last_time_entry_valid
 from tierd.storage.names import Suffix, partition_directory, segment_file
 from tierd.storage.remote_only import placeholder_segment, placeholder_state
 from tierd.storage.segment import Segment
@@ -38,7 +43,7 @@ Result = TypeVar("Result")
 
 
 @dataclass(slots=True)
-class FollowedLogs:
+class FollowedLogPool:
     """State shared by all followed logs, of which only the *most_open* most recently read keep their files open. *home*
     is the data directory of *context*; nothing is written there for these logs."""
 
@@ -50,7 +55,7 @@ class FollowedLogs:
     _open: "OrderedDict[FollowedLog, None]" = field(default_factory=OrderedDict)
 
     def __post_init__(self) -> None:
-        self.context = context_for_others(self.context)
+        self.context = make_read_only_context(self.context)
 
     def used(self, log: "FollowedLog") -> None:
         """Mark *log* as recently read, and close the least recently read log if too many are open."""
@@ -64,7 +69,7 @@ class FollowedLogs:
 
 
 @dataclass(frozen=True, slots=True)
-class InBucket:
+class RemoteLogState:
     """The offset range and leader epochs that the bucket has for a partition."""
 
     log_start: int = 0
@@ -73,21 +78,21 @@ class InBucket:
     last_stable: int = 0
     """Below `end` if a transaction's outcome has not been uploaded yet."""
     epochs: tuple[EpochEntry, ...] = ()
-    awaited: tuple[Awaited, ...] = ()
+    awaited: tuple[PendingGap, ...] = ()
 
 
 class FollowedLog(Log):
     """Combines the replica's files and the bucket's offset range into one readable log."""
 
-    def __init__(self, logs: FollowedLogs, name: TopicPartition, topic_id: Uuid, settings: TopicSettings) -> None:
+    def __init__(self, logs: FollowedLogPool, name: TopicPartition, topic_id: Uuid, settings: TopicSettings) -> None:
         context, directory = logs.context, logs.home / partition_directory(name)
         loaded = placeholder_state(context, directory, name, topic_id)
         super().__init__(context, name, topic_id, directory, settings, loaded)
         self.read_only = READ_ONLY
         self._logs = logs
         self._files: FollowedPartition | None = None
-        self._bucket = InBucket()
-        self._end: GrowingEnd | None = None
+        self._bucket = RemoteLogState()
+        self._end: ActiveSegmentTail | None = None
         """None while the files are closed."""
         self._read_to: tuple[int, int] = (0, 0)
         """The high watermark and last stable offset up to which the tail has been read."""
@@ -106,7 +111,7 @@ class FollowedLog(Log):
             self._deleted_below = 0
         self._update_offsets()
 
-    def archived(self, bucket: InBucket) -> None:
+    def archived(self, bucket: RemoteLogState) -> None:
         """Set the offset range that the bucket has."""
         self._bucket = bucket
         self._update_offsets()
@@ -139,7 +144,7 @@ class FollowedLog(Log):
         """Also stop before offsets that are not local and that another broker's tierd has yet to upload."""
         bucket = self._bucket
         ahead = [awaited for awaited in bucket.awaited if awaited.stop > offset] + [
-            Awaited(bucket.end, self.local_start, bucket.last_stable)
+            PendingGap(bucket.end, self.local_start, bucket.last_stable)
         ]
         stops = [
             awaited.stable_to if committed else awaited.start for awaited in ahead if awaited.start < self.local_start
@@ -165,7 +170,7 @@ class FollowedLog(Log):
         self.rest()
         super().close()
 
-    def _open(self, files: FollowedPartition) -> GrowingEnd:
+    def _open(self, files: FollowedPartition) -> ActiveSegmentTail:
         """Open the files if needed, and read the tail up to the high watermark. Raises CorruptFile, OSError."""
         end = self._end or self._list_segments(files)
         ends = self.high_watermark, self.last_stable
@@ -179,9 +184,9 @@ class FollowedLog(Log):
         self._logs.used(self)
         return end
 
-    def _list_segments(self, files: FollowedPartition) -> GrowingEnd:
+    def _list_segments(self, files: FollowedPartition) -> ActiveSegmentTail:
         context = self._context
-        found = segments_in(files.directories, self.topic_id, files.start, context, files.directory_identity)
+        found = list_kafka_segments(files.directories, self.topic_id, files.start, context, files.directory_identity)
         if not found:
             raise FileNotFoundError(f"{files.directories[0]} has no segment at or after offset {files.start}")
         self._segments.restart(found[0])
@@ -192,25 +197,25 @@ class FollowedLog(Log):
             self._update_offsets()
         self._listing_count += 1
         self._read_to = (0, 0)
-        self._end = end = GrowingEnd(found[-1])
+        self._end = end = ActiveSegmentTail(found[-1])
         return end
 
-    def _next_tail(self, end: GrowingEnd) -> GrowingEnd | None:
+    def _next_tail(self, end: ActiveSegmentTail) -> ActiveSegmentTail | None:
         """If Kafka has rolled a new segment at the tail's end offset, close the old one and return the new tail."""
         old = end.segment
         if end.offset == old.base or not (old.directory / segment_file(end.offset, Suffix.LOG)).exists():
             return None
         old.builder = old.aborted = None
         old.checked = False
-        look_for_aborts(old)
+        detect_txn_index(old)
         segment = Segment(old.directory, end.offset, self._context.fds)
         self._segments.append(segment)
-        return GrowingEnd(segment)
+        return ActiveSegmentTail(segment)
 
     def _validate_segment(self, at: int) -> bool:
         """Measure a closed segment before its first use. Kafka's files are never repaired."""
         segment = self._segments[at]
-        measure_closed(segment)
+        measure_closed_segment(segment)
         self._check_time_index(segment)
         segment.checked = True
         return True
@@ -224,14 +229,14 @@ class FollowedLog(Log):
             fd = segment.handle.acquire()
             try:
                 with suppress(CorruptFile):
-                    if is_latest(segment, fd, indexes.offsets, indexes.times.last):
+                    if is_last_time_entry_valid(segment, fd, indexes.offsets, indexes.times.last):
                         return
             finally:
                 segment.handle.release()
             indexes = self._context.indexes.renew(segment)
         segment.largest = indexes.times.last
 
-    def _with_files(self, offset: int | None, work: Callable[[GrowingEnd], Result], otherwise: Result) -> Result:
+    def _with_files(self, offset: int | None, work: Callable[[ActiveSegmentTail], Result], otherwise: Result) -> Result:
         """Return the result of *work* on the open files, or *otherwise* if there are none or *offset* is no longer
         local. Raises RepairInProgress, CorruptFile, ReadFailed."""
         for attempt in range(_MAX_ATTEMPTS):
@@ -262,7 +267,7 @@ class FollowedLog(Log):
             self._logs.on_tail(self)
             return EMPTY_SLICE
 
-        def read(end: GrowingEnd) -> LogSlice:
+        def read(end: ActiveSegmentTail) -> LogSlice:
             if committed and end.offset < self.high_watermark:
                 return EMPTY_SLICE  # the replica lags, so it may lack the abort markers for its records
             return self._reader.read(offset, max_bytes, min(stop, end.offset), end.offset, committed=committed)
@@ -272,7 +277,7 @@ class FollowedLog(Log):
     def aborted(self, start: int, stop: int) -> tuple[AbortedTxn, ...]:
         """See `Log.aborted`. Raise ReadFailed if remote records depend on markers that the replica lacks."""
 
-        def aborted(end: GrowingEnd) -> tuple[AbortedTxn, ...] | None:
+        def aborted(end: ActiveSegmentTail) -> tuple[AbortedTxn, ...] | None:
             return self._reader.aborted(start, stop) if end.offset >= self.high_watermark else None
 
         found = self._with_files(None, aborted, None)
@@ -330,8 +335,8 @@ class FollowedLog(Log):
             return
         context, files = self._context, self._files
         directories: Iterable[Path] = () if files is None or self.local_start == self.log_end else files.directories
-        caches = (Lineage.load(directory, context.disk) for directory in directories)
-        lineage = next((cache for cache in caches if cache is not None), None) or Lineage(
+        caches = (LeaderEpochCache.load(directory, context.disk) for directory in directories)
+        lineage = next((cache for cache in caches if cache is not None), None) or LeaderEpochCache(
             self.directory, context.disk, []
         )
         lineage.precede(self._bucket.epochs)

@@ -11,11 +11,11 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from tierd.base.errors import CorruptFile
-from tierd.storage.aborted import AbortedEntries
+from tierd.storage.aborted import AbortedTransactions
 from tierd.storage.header import HEADER_BYTES, LENGTH_END, MAGIC, MAGIC_AT, MIN_BATCH_BYTES, parse_header
 from tierd.storage.index import ENTRY_BYTES as OFFSET_ENTRY_BYTES
 from tierd.storage.indexing import IndexBuilder
-from tierd.storage.log_read import has_time
+from tierd.storage.log_read import is_time_entry_valid
 from tierd.storage.names import Suffix
 from tierd.storage.segment import Segment
 from tierd.storage.sparse import OffsetEntries, TimeEntries
@@ -32,11 +32,11 @@ _MAX_SCAN_BYTES = 8 * _INTERVAL_BYTES
 """If more than this is unread, Kafka's index is used to skip ahead."""
 
 
-class GrowingEnd:
+class ActiveSegmentTail:
     """`offset` and the segment's `size_bytes` both point just after the last accepted batch."""
 
     def __init__(self, segment: Segment) -> None:
-        segment.builder, segment.aborted, segment.checked = IndexBuilder(segment.base), AbortedEntries(), True
+        segment.builder, segment.aborted, segment.checked = IndexBuilder(segment.base), AbortedTransactions(), True
         self.segment = segment
         self.offset = segment.base
 
@@ -90,7 +90,7 @@ class GrowingEnd:
         segment.size_bytes = position + found[1]  # the range that `is_time_entry_valid` may read
         builder.offsets.go_on_with(offsets, known)
         if times.last is not None and times.last[0] > builder.max_timestamp_ms:
-            if not has_time(segment, fd, builder.offsets, times.last):
+            if not is_time_entry_valid(segment, fd, builder.offsets, times.last):
                 raise CorruptFile(segment.where, position, f"time index entry {times.last} matches no batch")
             builder.times.go_on_with(times, self.offset)
             builder.max_timestamp_ms, builder.max_offset = times.last

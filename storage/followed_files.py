@@ -7,16 +7,16 @@ from pathlib import Path
 
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
-from tierd.storage.aborted import AbortedEntries
+from tierd.storage.aborted import AbortedTransactions
 from tierd.storage.context import LogContext
 from tierd.storage.directory_identity import identify_directory
 from tierd.storage.fdcache import FdCache
-from tierd.storage.identity import topic_id_of
+from tierd.storage.identity import read_topic_id
 from tierd.storage.indexcache import IndexCache
 from tierd.storage.inspection import SegmentFiles, measure_segment, resolve_files
 from tierd.storage.names import Suffix
-from tierd.storage.remaking import Remade, RemadeAborted, RemadeIndexes, build_indexes
-from tierd.storage.segment import Indexes, Segment
+from tierd.storage.remaking import RebuiltIndexes, RebuiltTxnIndex, StagedFiles, build_indexes
+from tierd.storage.segment import Segment, SegmentIndexes
 from tierd.storage.txn_rebuild import find_aborted
 from tierd.storage.txnindex import ENTRY_BYTES as TXN_ENTRY_BYTES
 
@@ -39,7 +39,7 @@ class _MarkedSegment(Segment):
         return self.marked_files.path(suffix)
 
 
-def segments_in(
+def list_kafka_segments(
     directories: Iterable[Path], topic_id: Uuid, start: int, context: LogContext, identity: str | None = None
 ) -> list[Segment]:
     """Return the segments that begin at or after *start*, ascending, each from the first directory that has it.
@@ -65,17 +65,17 @@ def segments_in(
         for base, segment_files in sorted(found.items())
     ]
     for segment in segments:
-        look_for_aborts(segment)
+        detect_txn_index(segment)
     return segments
 
 
 def _belongs_to_topic(directory: Path, topic_id: Uuid, identity: str | None) -> bool:
     if identity is not None:
         return identify_directory(directory).digest == identity
-    return topic_id_of(directory) in (None, topic_id)
+    return read_topic_id(directory) in (None, topic_id)
 
 
-def measure_closed(segment: Segment) -> None:
+def measure_closed_segment(segment: Segment) -> None:
     """Set the size and append time of a closed segment, without any preallocated space. Raises OSError."""
     with segment.handle.path.open("rb", buffering=0) as file:
         stat = os.fstat(file.fileno())
@@ -92,7 +92,7 @@ def measure_closed(segment: Segment) -> None:
             segment.size_bytes = extent.valid_bytes
 
 
-def look_for_aborts(segment: Segment) -> None:
+def detect_txn_index(segment: Segment) -> None:
     """Set `segment.has_txn_index` from the size of the file. Raises OSError."""
     try:
         segment.has_txn_index = os.stat(segment.path(Suffix.TXN_INDEX)).st_size >= TXN_ENTRY_BYTES
@@ -100,21 +100,21 @@ def look_for_aborts(segment: Segment) -> None:
         segment.has_txn_index = False
 
 
-class OthersIndexes(IndexCache):
+class ExternalIndexCache(IndexCache):
     """The index cache for Kafka's segments. Raises FileNotFoundError if Kafka has deleted the `.log`."""
 
-    def renew(self, segment: Segment) -> Indexes:
+    def renew(self, segment: Segment) -> SegmentIndexes:
         os.stat(segment.path(Suffix.LOG))  # an index that was deleted with its log needs no rebuild
         return super().renew(segment)
 
-    def aborted(self, segment: Segment, next_base: int | None) -> AbortedEntries:
+    def aborted(self, segment: Segment, next_base: int | None) -> AbortedTransactions:
         if segment.aborted is None and segment not in self._aborted:
             os.stat(segment.path(Suffix.LOG))
         return super().aborted(segment, next_base)
 
 
 @dataclass(frozen=True, slots=True)
-class _InMemoryTxnIndex(RemadeAborted):
+class _InMemoryTxnIndex(RebuiltTxnIndex):
     """A rebuilt transaction index that exists only in memory."""
 
     def put(self) -> bool:
@@ -122,15 +122,17 @@ class _InMemoryTxnIndex(RemadeAborted):
         return not self.file.segment.gone
 
 
-def context_for_others(context: LogContext) -> LogContext:
+def make_read_only_context(context: LogContext) -> LogContext:
     """Return a copy of *context* with its own index cache, which never writes rebuilt indexes to disk."""
 
-    def remake(segment: Segment, size_bytes: int) -> RemadeIndexes:
+    def remake(segment: Segment, size_bytes: int) -> RebuiltIndexes:
         indexes, next_offset = build_indexes(segment, _INTERVAL_BYTES, size_bytes=size_bytes)
-        return RemadeIndexes(Remade(segment, segment.directory, (), context.disk), indexes, size_bytes, next_offset)
+        return RebuiltIndexes(
+            StagedFiles(segment, segment.directory, (), context.disk), indexes, size_bytes, next_offset
+        )
 
-    def remake_aborted(segment: Segment, why: CorruptFile) -> RemadeAborted:
-        entries = AbortedEntries(find_aborted(segment.directory, segment.base, segment.size_bytes))
-        return _InMemoryTxnIndex(Remade(segment, segment.directory, (), context.disk), entries)
+    def remake_aborted(segment: Segment, why: CorruptFile) -> RebuiltTxnIndex:
+        entries = AbortedTransactions(find_aborted(segment.directory, segment.base, segment.size_bytes))
+        return _InMemoryTxnIndex(StagedFiles(segment, segment.directory, (), context.disk), entries)
 
-    return replace(context, indexes=OthersIndexes(remake, remake_aborted, context.repairs), remake=remake)
+    return replace(context, indexes=ExternalIndexCache(remake, remake_aborted, context.repairs), remake=remake)

@@ -8,9 +8,9 @@ from tierd.base.errors import CorruptFile
 from tierd.storage.errors import UnknownFormat
 from tierd.storage.header import HEADER_BYTES, refuse_unknown_format
 from tierd.storage.index import ENTRY_BYTES, OffsetIndex
-from tierd.storage.log_read import heads
+from tierd.storage.log_read import iter_batch_positions
 from tierd.storage.names import Mark, Suffix, index_file, parse_segment_file
-from tierd.storage.segment import tail_of
+from tierd.storage.segment import read_index_tail
 
 _NEWEST_SEGMENTS = 16
 """A newer format appears at the end of a log. Older segments are not opened, to keep startup fast."""
@@ -48,7 +48,7 @@ def check_formats(directory: Path, recover_from: int | None) -> None:
 def _check_tail(fd: int, index: Path, path: str, base: int, size_bytes: int) -> None:
     """Walk from the last index entry. A wrong entry may point at bytes that only look like an unknown batch, so a
     finding is confirmed by a walk from the start of the segment."""
-    last = OffsetIndex(tail_of(index, ENTRY_BYTES), base).last if index.is_file() else None
+    last = OffsetIndex(read_index_tail(index, ENTRY_BYTES), base).last if index.is_file() else None
     position = 0 if last is None else max(last.position, 0)
     if position and _find_unknown(fd, position, path, base, size_bytes) is None:
         return
@@ -58,7 +58,7 @@ def _check_tail(fd: int, index: Path, path: str, base: int, size_bytes: int) -> 
 
 def _find_unknown(fd: int, position: int, path: str, base: int, size_bytes: int) -> UnknownFormat | None:
     try:
-        for _ in heads(fd, position, size_bytes, path, base):
+        for _ in iter_batch_positions(fd, position, size_bytes, path, base):
             pass
     except CorruptFile as error:
         return error if isinstance(error, UnknownFormat) else None

@@ -11,9 +11,9 @@ from collections.abc import Collection
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from tierd.base.disk import Disk, publish
+from tierd.base.disk import Disk, write_atomically
 from tierd.base.ids import TopicPartition, Uuid
-from tierd.storage.folders import make_folder
+from tierd.storage.folders import make_directory
 from tierd.storage.names import partition_directory
 
 log = logging.getLogger(__name__)
@@ -23,7 +23,7 @@ Gap = tuple[int, int]
 
 
 @dataclass(frozen=True, slots=True)
-class Recorded:
+class RecordedGaps:
     """The contents of a gap file."""
 
     found: tuple[Gap, ...] = ()
@@ -33,10 +33,12 @@ class Recorded:
     reserved_end: int = 0
     """Offsets below this were assigned before the log lost its end. Appends must not start below it."""
 
-    def within(self, log_start: int, log_end: int) -> "Recorded":
+    def within(self, log_start: int, log_end: int) -> "RecordedGaps":
         """Return a copy without the gaps that are entirely outside the log."""
         reserved_end = self.reserved_end if self.reserved_end > log_end else 0
-        return Recorded(_within(self.found, log_start, log_end), _within(self.lost, log_start, log_end), reserved_end)
+        return RecordedGaps(
+            _within(self.found, log_start, log_end), _within(self.lost, log_start, log_end), reserved_end
+        )
 
     def is_lost(self, gap: Gap) -> bool:
         return any(start <= gap[0] and gap[1] <= stop for start, stop in self.lost)
@@ -58,16 +60,18 @@ class GapFile:
     def _path(self) -> Path:
         return self.root / partition_directory(self.name) / f"gaps-{self.topic_id}.json"
 
-    def load(self) -> Recorded:
+    def load(self) -> RecordedGaps:
         """Read the file. A missing or corrupt file has no gaps."""
         try:
             document = json.loads(self._path.read_text())
-            return Recorded(_pairs(document["found"]), _pairs(document["lost"]), int(document.get("reserved_end", 0)))
+            return RecordedGaps(
+                _pairs(document["found"]), _pairs(document["lost"]), int(document.get("reserved_end", 0))
+            )
         except FileNotFoundError:
-            return Recorded()
+            return RecordedGaps()
         except (ValueError, KeyError, TypeError) as error:
             log.warning("ignoring a corrupt gap file", extra={"file": str(self._path), "why": str(error)})
-            return Recorded()
+            return RecordedGaps()
 
     def add(self, gap: Gap) -> None:
         """Durably record a newly found gap. Raises DiskFull, OSError."""
@@ -85,8 +89,8 @@ class GapFile:
         """Merge the gaps of *other* into this file and delete *other*. Raises DiskFull, OSError."""
         if other._path.exists():
             mine, theirs = self.load(), other.load()
-            found, lost = _merge_overlapping((*mine.found, *theirs.found)), merged((*mine.lost, *theirs.lost))
-            self.save(Recorded(found, lost, max(mine.reserved_end, theirs.reserved_end)))
+            found, lost = _merge_overlapping((*mine.found, *theirs.found)), merge_gaps((*mine.lost, *theirs.lost))
+            self.save(RecordedGaps(found, lost, max(mine.reserved_end, theirs.reserved_end)))
             other.forget()
 
     def forget(self) -> None:
@@ -94,14 +98,14 @@ class GapFile:
         if self._path.exists():
             self.disk.unlink(self._path)
 
-    def save(self, gaps: Recorded) -> None:
+    def save(self, gaps: RecordedGaps) -> None:
         """Durably replace the file. Raises DiskFull, OSError."""
-        make_folder(self.disk, self._path.parent)
+        make_directory(self.disk, self._path.parent)
         document = {"found": gaps.found, "lost": gaps.lost, "reserved_end": gaps.reserved_end}
-        publish(self.disk, self._path, json.dumps(document).encode())
+        write_atomically(self.disk, self._path, json.dumps(document).encode())
 
 
-class Gaps:
+class GapTracker:
     """The gaps of one log. Event loop thread only, except for `keep`."""
 
     def __init__(self, file: GapFile, log_start: int, log_end: int) -> None:
@@ -112,7 +116,7 @@ class Gaps:
 
     def within(self, log_start: int, log_end: int) -> tuple[Gap, ...]:
         """Return the gaps that overlap [log_start, log_end)."""
-        return _within(merged((*self._current.found, *self._current.lost)), log_start, log_end)
+        return _within(merge_gaps((*self._current.found, *self._current.lost)), log_start, log_end)
 
     def pass_by(self, offset: int, stop: int) -> tuple[int, int]:
         """Narrow [offset, stop) to its first range without a gap.
@@ -154,7 +158,9 @@ class Gaps:
 
     def lose_reserved(self, log_end: int) -> None:
         """Record the offsets from *log_end* to `reserved_end` as lost; durable when it returns."""
-        self._replace(replace(self._current, lost=merged((*self._current.lost, (log_end, self._current.reserved_end)))))
+        self._replace(
+            replace(self._current, lost=merge_gaps((*self._current.lost, (log_end, self._current.reserved_end))))
+        )
 
     def cancel_reserved(self) -> None:
         """Allow the reserved offsets to be assigned again; durable when it returns."""
@@ -169,14 +175,14 @@ class Gaps:
         """Durably resolve the gaps in *asked*: remove those in *healed*, and record the others as lost."""
         lost = (gap for gap in self._current.found if gap in asked and gap not in healed)
         left = tuple(gap for gap in self._current.found if gap not in asked)
-        self._replace(replace(self._current, found=left, lost=merged((*self._current.lost, *lost))))
+        self._replace(replace(self._current, found=left, lost=merge_gaps((*self._current.lost, *lost))))
 
-    def _replace(self, gaps: Recorded) -> None:
+    def _replace(self, gaps: RecordedGaps) -> None:
         with self._lock:
             self._save(gaps)
             self._current = gaps
 
-    def _save(self, gaps: Recorded) -> None:
+    def _save(self, gaps: RecordedGaps) -> None:
         if gaps != self._saved:
             self._file.save(gaps)
             self._saved = gaps
@@ -192,10 +198,10 @@ def _pairs(rows: list[list[int]]) -> tuple[Gap, ...]:
 
 def _merge_overlapping(gaps: tuple[Gap, ...]) -> tuple[Gap, ...]:
     """Keep adjacent gaps separate: they belong to two segments, and the bucket may have only one of them."""
-    return merged(gaps, touching=False)
+    return merge_gaps(gaps, touching=False)
 
 
-def merged(gaps: tuple[Gap, ...], *, touching: bool = True) -> tuple[Gap, ...]:
+def merge_gaps(gaps: tuple[Gap, ...], *, touching: bool = True) -> tuple[Gap, ...]:
     """Sort *gaps* and join those that overlap, and with *touching* also those that are adjacent."""
     joined: list[Gap] = []
     for start, stop in sorted(gaps):

@@ -7,14 +7,14 @@ from tierd.base.ids import TopicPartition
 from tierd.config.topic import TopicSettings
 from tierd.storage.context import LogContext
 from tierd.storage.epochs import parse_epochs
-from tierd.storage.lineage import Lineage
+from tierd.storage.lineage import LeaderEpochCache
 from tierd.storage.names import Suffix
-from tierd.storage.producers import Producers
-from tierd.storage.recovery import Recovery
+from tierd.storage.producers import ProducerStateManager
+from tierd.storage.recovery import SegmentRecovery
 from tierd.storage.roll import new_segment
-from tierd.storage.segments import Segments
+from tierd.storage.segments import SegmentList
 from tierd.storage.snapshot import parse_snapshot
-from tierd.storage.snapshots import Snapshots
+from tierd.storage.snapshots import ProducerSnapshots
 
 _CREATED_WITH_SEGMENT = frozenset({Suffix.LOG, Suffix.INDEX, Suffix.TIME_INDEX})
 
@@ -29,35 +29,35 @@ class SeedFiles(Protocol):
     def leader_epochs(self) -> bytes: ...
 
 
-def memory_of(seed: SeedFiles, lineage: Lineage, now_ms: int) -> Producers:
+def load_seed(seed: SeedFiles, lineage: LeaderEpochCache, now_ms: int) -> ProducerStateManager:
     """Return the producer state in *seed*, and save its epochs in *lineage*. Raises CorruptFile, OSError.
 
     Call it before resetting the log. After a crash in between, startup drops the epochs beyond the old log end offset
     and repeats this step.
     """
-    producers = Producers.from_entries(parse_snapshot(seed.snapshot, "snapshot in the bucket"), now_ms)
+    producers = ProducerStateManager.from_entries(parse_snapshot(seed.snapshot, "snapshot in the bucket"), now_ms)
     lineage.replace(parse_epochs(seed.leader_epochs, "leader epochs in the bucket"))
     lineage.save()
     return producers
 
 
-def recall(
+def replay_from_seed(
     context: LogContext,
     name: TopicPartition,
-    segments: Segments,
-    snapshots: Snapshots,
-    lineage: Lineage,
+    segments: SegmentList,
+    snapshots: ProducerSnapshots,
+    lineage: LeaderEpochCache,
     seed: SeedFiles,
     at: int,
-) -> Producers:
+) -> ProducerStateManager:
     """Return the producer state at the log end: *seed* covers the batches below *at*, and local ones are replayed.
     Snapshots and leader epochs are corrected too. Safe in any thread. Raises CorruptFile, DiskFull, OSError."""
     now_ms = context.clock.now_ms()
-    producers = Producers.from_entries(parse_snapshot(seed.snapshot, "snapshot in the bucket"), now_ms)
+    producers = ProducerStateManager.from_entries(parse_snapshot(seed.snapshot, "snapshot in the bucket"), now_ms)
     older = parse_epochs(seed.leader_epochs, "leader epochs in the bucket")
     if lineage.precede(older):
         lineage.save()
-    recovery = Recovery(name, context.disk, context.set_aside, producers, lineage, now_ms)
+    recovery = SegmentRecovery(name, context.disk, context.set_aside, producers, lineage, now_ms)
     kept = set()
     for i, segment in enumerate(segments):
         next_base = segments.next_base(i)
@@ -71,8 +71,13 @@ def recall(
     return producers
 
 
-def set_aside(
-    context: LogContext, name: TopicPartition, segments: Segments, snapshots: Snapshots, *, newest_first: bool = False
+def quarantine_segments(
+    context: LogContext,
+    name: TopicPartition,
+    segments: SegmentList,
+    snapshots: ProducerSnapshots,
+    *,
+    newest_first: bool = False,
 ) -> None:
     """Move all segment files to quarantine, working from one end so that a crash leaves no hole. Idempotent. An empty
     `.log` and its indexes are deleted instead."""
@@ -94,17 +99,17 @@ def _is_blank(context: LogContext, path: Path) -> bool:
     return path.exists() and not context.set_aside.holds(path)
 
 
-def restart_empty(
+def reset_to_empty_segment(
     context: LogContext,
     name: TopicPartition,
-    segments: Segments,
-    snapshots: Snapshots,
-    producers: Producers,
+    segments: SegmentList,
+    snapshots: ProducerSnapshots,
+    producers: ProducerStateManager,
     offset: int,
     settings: TopicSettings,
 ) -> None:
     """Quarantine all segments and durably create one empty segment at *offset*."""
-    set_aside(context, name, segments, snapshots)
+    quarantine_segments(context, name, segments, snapshots)
     snapshots.sweep(set())
     fresh = new_segment(segments.active, offset, context.fds, context.disk, settings)
     snapshots.write(offset, producers)

@@ -63,7 +63,7 @@ class DirectoryHealth:
             self.on_failure()
 
 
-class WatchedDisk:
+class MonitoredDisk:
     """A Disk that reports errors under the data directory to *health* and re-raises them."""
 
     def __init__(self, disk: Disk, health: DirectoryHealth) -> None:
@@ -80,7 +80,7 @@ class WatchedDisk:
         except OSError as error:
             self._report(error, path)
             raise
-        return WatchedFile(file, self._health) if path.is_relative_to(self._health.path) else file
+        return MonitoredFile(file, self._health) if path.is_relative_to(self._health.path) else file
 
     def write_new(self, path: Path, data: Buffer) -> None:
         try:
@@ -153,7 +153,7 @@ class WatchedDisk:
             raise
 
 
-class WatchedFile:
+class MonitoredFile:
     """A DiskFile that reports its errors to a DirectoryHealth."""
 
     __slots__ = ("_file", "_health", "fd")

@@ -23,7 +23,7 @@ MAX_AHEAD_MS = HOUR_MS
 """How much later than its append time a record is expected to be: the default of `message.timestamp.after.max.ms`."""
 
 
-class Check(Enum):
+class TimestampCheck(Enum):
     """How a segment is searched for record timestamps that its batch headers omit."""
 
     ALL = auto()
@@ -44,7 +44,7 @@ class SegmentTimes(NamedTuple):
     append_ms: int
 
 
-def plan_checks(segments: Iterable[SegmentTimes], timestamp_ms: int) -> dict[int, Check]:
+def plan_checks(segments: Iterable[SegmentTimes], timestamp_ms: int) -> dict[int, TimestampCheck]:
     """Select, by base offset, the *segments* to check in a search for the first record at or after *timestamp_ms*.
 
     The search is exact if timestamps ascend with offsets, or if all affected segments are small and near the result.
@@ -55,7 +55,7 @@ def plan_checks(segments: Iterable[SegmentTimes], timestamp_ms: int) -> dict[int
             candidates.append(segment)
             if segment.largest_timestamp_ms is not None and segment.largest_timestamp_ms >= timestamp_ms:
                 break
-    checks: dict[int, Check] = {}
+    checks: dict[int, TimestampCheck] = {}
     nearby_bytes, seen_predecessor = 0, False
     for distance, segment in enumerate(reversed(candidates)):
         nearby_bytes += segment.size_bytes if distance or segment.size_bytes <= NEARBY_BYTES else 0
@@ -63,12 +63,12 @@ def plan_checks(segments: Iterable[SegmentTimes], timestamp_ms: int) -> dict[int
         is_recent = segment.append_ms + MAX_AHEAD_MS >= timestamp_ms
         if not segment.largest_timestamp_ms:  # a producer that does not set the field sends -1 or 0
             if is_nearby or is_recent:
-                checks[segment.base] = Check.ALL if is_nearby else Check.IF_FIRST
+                checks[segment.base] = TimestampCheck.ALL if is_nearby else TimestampCheck.IF_FIRST
             continue
         is_predecessor = not seen_predecessor and segment.largest_timestamp_ms < timestamp_ms
         seen_predecessor |= is_predecessor
         if is_recent and (is_nearby or is_predecessor):
-            checks[segment.base] = Check.ALL if is_nearby else Check.IF_LAST
+            checks[segment.base] = TimestampCheck.ALL if is_nearby else TimestampCheck.IF_LAST
     return checks
 
 

@@ -6,7 +6,7 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
-from tierd.base.disk import Disk, publish
+from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import CorruptFile, StartRefused
 from tierd.base.ids import ID_BYTES, NO_ID, Uuid
 from tierd.storage.metadata import (
@@ -53,7 +53,7 @@ def _read_meta(path: Path) -> MetaProperties | None:
         return None
 
 
-def identify(directory: Path, disk: Disk, node_id: int, cluster_id: str | None) -> MetaProperties:
+def load_or_assign_identity(directory: Path, disk: Disk, node_id: int, cluster_id: str | None) -> MetaProperties:
     """Return the directory's identity, keeping the ids that Kafka wrote and adding the missing ones.
 
     The `meta.properties` of a ZooKeeper-mode broker is never changed: that broker refuses to start if the file differs
@@ -84,7 +84,7 @@ def identify(directory: Path, disk: Disk, node_id: int, cluster_id: str | None) 
     if complete != found:
         written = time.strftime("%a %b %d %H:%M:%S UTC %Y", time.gmtime())
         target = directory / TIERD_PROPERTIES if found.version == ZOOKEEPER_VERSION else path
-        publish(disk, target, encode_meta_properties(complete, written))
+        write_atomically(disk, target, encode_meta_properties(complete, written))
     return complete
 
 
@@ -96,7 +96,7 @@ def generate_id() -> Uuid:
             return candidate
 
 
-def topic_id_of(directory: Path) -> Uuid | None:
+def read_topic_id(directory: Path) -> Uuid | None:
     """Return the topic id in `partition.metadata`, or None if the file is missing or corrupt."""
     path = directory / PARTITION_METADATA
     try:
@@ -106,7 +106,7 @@ def topic_id_of(directory: Path) -> Uuid | None:
     return None if topic_id == NO_ID else topic_id
 
 
-def stand_in_id(topic: str) -> Uuid:
+def placeholder_topic_id(topic: str) -> Uuid:
     """Return a deterministic id for a topic whose real id is unknown. It is never written to `partition.metadata`."""
     return Uuid(hashlib.sha256(b"a topic without an id: " + topic.encode()).digest()[:ID_BYTES])
 

@@ -5,10 +5,10 @@ from collections.abc import Callable
 from functools import partial
 
 from tierd.base.errors import CorruptFile
-from tierd.storage.aborted import AbortedEntries
-from tierd.storage.remaking import Remade, RemadeAborted, RemadeIndexes
-from tierd.storage.repairs import Repairs
-from tierd.storage.segment import Indexes, Segment, read_aborted, read_indexes
+from tierd.storage.aborted import AbortedTransactions
+from tierd.storage.remaking import RebuiltIndexes, RebuiltTxnIndex, StagedFiles
+from tierd.storage.repairs import RepairQueue
+from tierd.storage.segment import Segment, SegmentIndexes, read_aborted, read_indexes
 
 DEFAULT_LIMIT_BYTES = 16 * 1024 * 1024
 
@@ -21,9 +21,9 @@ class IndexCache:
 
     def __init__(
         self,
-        remake: Callable[[Segment, int], RemadeIndexes],
-        remake_aborted: Callable[[Segment, CorruptFile], RemadeAborted],
-        repairs: Repairs,
+        remake: Callable[[Segment, int], RebuiltIndexes],
+        remake_aborted: Callable[[Segment, CorruptFile], RebuiltTxnIndex],
+        repairs: RepairQueue,
         limit_bytes: int = DEFAULT_LIMIT_BYTES,
     ) -> None:
         """Both rebuild functions may run in any thread. *remake* receives the number of bytes to index."""
@@ -33,14 +33,14 @@ class IndexCache:
         self._limit_bytes = limit_bytes
         self._used_bytes = 0
         self._entry_bytes: OrderedDict[_Key, int] = OrderedDict()
-        self._aborted: dict[Segment, AbortedEntries] = {}
-        self._staged: dict[Segment, Remade] = {}
+        self._aborted: dict[Segment, AbortedTransactions] = {}
+        self._staged: dict[Segment, StagedFiles] = {}
 
     @property
     def used_bytes(self) -> int:
         return self._used_bytes
 
-    def of(self, segment: Segment) -> Indexes:
+    def of(self, segment: Segment) -> SegmentIndexes:
         """Return the indexes of a closed segment. Raises OSError, and CorruptFile if the `.log` is corrupt."""
         loaded = segment.loaded
         if loaded is not None:
@@ -54,19 +54,19 @@ class IndexCache:
         self.keep(segment, loaded)
         return loaded
 
-    def renew(self, segment: Segment) -> Indexes:
+    def renew(self, segment: Segment) -> SegmentIndexes:
         """Rebuild the indexes of a closed or active segment after an entry proved wrong."""
         self._remove((segment, False))
         self._repairs.do(segment, partial(self._rebuild, segment, segment.size_bytes))
         rebuilt = segment.loaded if segment.builder is None else segment.builder
         assert rebuilt is not None
-        return Indexes(rebuilt.offsets, rebuilt.times)
+        return SegmentIndexes(rebuilt.offsets, rebuilt.times)
 
     def _rebuild(self, segment: Segment, size_bytes: int) -> Callable[[], None]:
         remade = self._remake(segment, size_bytes)
         return lambda: self.take(remade)
 
-    def take(self, remade: RemadeIndexes) -> None:
+    def take(self, remade: RebuiltIndexes) -> None:
         """Install rebuilt indexes, unless the segment has been removed. Raises OSError."""
         segment, indexes = remade.files.segment, remade.indexes
         builder = segment.builder
@@ -83,12 +83,12 @@ class IndexCache:
             indexes.times.go_on_with(builder.times, remade.next_offset)
             builder.offsets, builder.times = indexes.offsets, indexes.times
 
-    def unsettled(self, segment: Segment) -> Remade | None:
+    def unsettled(self, segment: Segment) -> StagedFiles | None:
         """Hand over the staged index files of *segment*, which the caller installs after validating it. Until then the
         old files stay on disk, because they may be evidence of lost offsets."""
         return self._staged.pop(segment, None)
 
-    def aborted(self, segment: Segment, next_base: int | None) -> AbortedEntries:
+    def aborted(self, segment: Segment, next_base: int | None) -> AbortedTransactions:
         """Return the aborted transactions whose marker is in *segment*, which ends at *next_base*. Raises OSError, and
         CorruptFile if the transaction index is corrupt and cannot be rebuilt."""
         if segment.aborted is not None:
@@ -114,13 +114,13 @@ class IndexCache:
 
         return take
 
-    def keep(self, segment: Segment, loaded: Indexes) -> None:
+    def keep(self, segment: Segment, loaded: SegmentIndexes) -> None:
         """Cache the indexes of *segment*, evicting others if the limit is exceeded."""
         self._remove((segment, False))
         segment.loaded = loaded
         self._add((segment, False), loaded.size_bytes)
 
-    def keep_aborted(self, segment: Segment, entries: AbortedEntries) -> None:
+    def keep_aborted(self, segment: Segment, entries: AbortedTransactions) -> None:
         """Cache the aborted transactions of a closed segment."""
         self._remove((segment, True))
         self._aborted[segment] = entries

@@ -48,6 +48,6 @@ class IndexBuilder:
         return len(self.offsets) >= max_offset_entries or len(self.times) >= max_time_entries - 1
 
 
-def room_bytes(file_bytes: int, entry_bytes: int) -> int:
+def preallocated_index_bytes(file_bytes: int, entry_bytes: int) -> int:
     """Return the size of a preallocated index file: `segment.index.bytes` rounded down to whole entries."""
     return file_bytes - file_bytes % entry_bytes

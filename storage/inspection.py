@@ -18,10 +18,10 @@ from tierd.base.ids import ID_BYTES, TopicPartition, Uuid
 from tierd.config.topic_names import KRAFT_LOG
 from tierd.storage import index, names, timeindex
 from tierd.storage.header import BatchHeader
-from tierd.storage.identity import topic_id_of
+from tierd.storage.identity import read_topic_id
 from tierd.storage.names import Mark, MarkedDirectory, SegmentFile, Suffix, segment_file
 from tierd.storage.scan import WINDOW_BYTES, scan_segment
-from tierd.storage.segment import tail_of
+from tierd.storage.segment import read_index_tail
 
 INDEX_SUFFIXES = (Suffix.TXN_INDEX, Suffix.TIME_INDEX, Suffix.INDEX)
 LOG_LAST = (*INDEX_SUFFIXES, Suffix.LOG)
@@ -49,7 +49,7 @@ def list_log_directory(path: Path) -> LogDirectoryListing:
     for name in directories:
         tp = names.parse_partition_directory(name)
         # An older tierd allowed an ordinary topic with the name of the KRaft metadata log.
-        if tp is not None and not (tp.topic == KRAFT_LOG and topic_id_of(path / name) == _KRAFT_LOG_ID):
+        if tp is not None and not (tp.topic == KRAFT_LOG and read_topic_id(path / name) == _KRAFT_LOG_ID):
             partitions[tp] = path / name
         elif (mark := names.parse_marked_directory(name)) is not None:
             marked[path / name] = mark
@@ -312,7 +312,7 @@ def _scan(
 
 def _index_tail(path: Path, entry_bytes: int) -> bytes:
     try:
-        return tail_of(path, entry_bytes)
+        return read_index_tail(path, entry_bytes)
     except (FileNotFoundError, IsADirectoryError):
         return b""
 

@@ -30,7 +30,7 @@ class PartitionFiles:
         return self.of[Suffix.LOG]
 
 
-def tidy(directory: Path, disk: Disk) -> PartitionFiles:
+def clean_up_leftovers(directory: Path, disk: Disk) -> PartitionFiles:
     """Finish or undo interrupted swaps and deletions, and return the remaining files. Raises OSError."""
     with os.scandir(directory) as listing:
         entries = list(listing)
@@ -44,7 +44,7 @@ def tidy(directory: Path, disk: Disk) -> PartitionFiles:
     return PartitionFiles(apply_repairs(resolved, disk), set(resolved.vanished))
 
 
-def drop_orphans(directory: Path, disk: Disk, files: PartitionFiles) -> None:
+def remove_orphaned_indexes(directory: Path, disk: Disk, files: PartitionFiles) -> None:
     """Delete the index files that have no `.log`."""
     for base in set().union(*(files.of[suffix] for suffix in _INDEXES)) - files.logs:
         for suffix in _INDEXES:

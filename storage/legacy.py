@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing_extensions import Buffer
 
 from tierd.base.errors import CorruptFile
-from tierd.storage.compression import LIMIT_BYTES, Codec, fix_lz4_header_checksum, pieces
+from tierd.storage.compression import LIMIT_BYTES, Codec, decompress_chunks, fix_lz4_header_checksum
 from tierd.storage.header import (
     CODEC_MASK,
     LEGACY_KEY_AT,
@@ -137,7 +137,7 @@ def _decompressed(batch: Buffer, header: BatchHeader, where: str) -> Iterator[me
         raise CorruptFile(where, 0, "a compressed message has no value")
     data = fix_lz4_header_checksum(value) if (header.magic, header.codec) == (0, Codec.LZ4) else value
     total_bytes = 0
-    for plain in pieces(header.codec, data, where):
+    for plain in decompress_chunks(header.codec, data, where):
         piece = memoryview(plain)
         total_bytes += piece.nbytes
         if total_bytes > LIMIT_BYTES:

@@ -6,14 +6,14 @@ from collections.abc import Callable, Sequence
 from operator import attrgetter
 from pathlib import Path
 
-from tierd.base.disk import Disk, publish
+from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import CorruptFile
 from tierd.storage.epochs import EpochEntry, encode_epochs, parse_epochs
 from tierd.storage.errors import EpochRefused
 from tierd.storage.names import LEADER_EPOCH_CHECKPOINT
 
 
-class Lineage:
+class LeaderEpochCache:
     """Epochs and start offsets ascend. Event loop thread only, except for the function that `saving` returns."""
 
     def __init__(self, directory: Path, disk: Disk, entries: list[EpochEntry]) -> None:
@@ -24,7 +24,7 @@ class Lineage:
         self._version = self._saved_version = 0
 
     @classmethod
-    def load(cls, directory: Path, disk: Disk) -> "Lineage | None":
+    def load(cls, directory: Path, disk: Disk) -> "LeaderEpochCache | None":
         """Read the checkpoint. Return None if it is missing or corrupt; the caller then rebuilds it from the
         batches."""
         path = directory / LEADER_EPOCH_CHECKPOINT
@@ -107,7 +107,7 @@ class Lineage:
         def write() -> None:
             with self._lock:
                 if number > self._saved_version:
-                    publish(disk, path, raw)
+                    write_atomically(disk, path, raw)
                     self._saved_version = number
 
         return write

@@ -10,31 +10,31 @@ from bisect import bisect_right
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tierd.base.disk import publish
+from tierd.base.disk import write_atomically
 from tierd.base.errors import CorruptFile, StartRefused
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.config.topic import TopicSettings
 from tierd.storage.batch import BatchHeader
-from tierd.storage.compaction.unfinished import end_of
+from tierd.storage.compaction.unfinished import read_end_offset
 from tierd.storage.context import LogContext
 from tierd.storage.errors import UnknownFormat
 from tierd.storage.format_check import check_formats
 from tierd.storage.gaps import Gap
 from tierd.storage.header import HEADER_BYTES, parse_header
 from tierd.storage.indexing import IndexBuilder
-from tierd.storage.leftovers import PartitionFiles, drop_orphans, tidy
-from tierd.storage.lineage import Lineage
-from tierd.storage.log_read import heads, is_latest
+from tierd.storage.leftovers import PartitionFiles, clean_up_leftovers, remove_orphaned_indexes
+from tierd.storage.lineage import LeaderEpochCache
+from tierd.storage.log_read import is_last_time_entry_valid, iter_batch_positions
 from tierd.storage.names import PARTITION_METADATA, Mark, Suffix, parse_segment_file, segment_file
-from tierd.storage.producers import Producers
-from tierd.storage.progress import Meter
-from tierd.storage.recall import recall
-from tierd.storage.recovery import Cut, Recovery
+from tierd.storage.producers import ProducerStateManager
+from tierd.storage.progress import LoadProgressMeter
+from tierd.storage.recall import load_recent_batches
+from tierd.storage.recovery import SegmentRecovery, Truncation
 from tierd.storage.remaking import rebuild_indexes, walk_segment
 from tierd.storage.segment import Segment, is_sealed, read_aborted, read_indexes, remove_files
-from tierd.storage.segments import Segments
-from tierd.storage.snapshots import Snapshots
-from tierd.storage.txn_listed import TxnListed
+from tierd.storage.segments import SegmentList
+from tierd.storage.snapshots import ProducerSnapshots
+from tierd.storage.txn_listed import TxnIndexInventory
 from tierd.storage.txnindex import AbortedEntry, encode_txn_index, parse_txn_index
 
 log = logging.getLogger(__name__)
@@ -46,15 +46,15 @@ _LOG = (Suffix.LOG, Mark.NONE)
 class LoadedLog:
     """The state read from a partition directory, from which a Log is constructed."""
 
-    segments: Segments
-    producers: Producers
-    lineage: Lineage
-    snapshots: Snapshots
+    segments: SegmentList
+    producers: ProducerStateManager
+    lineage: LeaderEpochCache
+    snapshots: ProducerSnapshots
     log_start: int
     log_end: int
     recovery_point: int
-    listed: TxnListed
-    cuts: list[Cut] = field(default_factory=list)
+    listed: TxnIndexInventory
+    cuts: list[Truncation] = field(default_factory=list)
     start_known: bool = True
     """False if only the bucket may have the log start offset."""
     forgetful: bool = False
@@ -62,7 +62,7 @@ class LoadedLog:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Checkpoints:
+class PartitionCheckpoints:
     """One partition's entries in the checkpoint files, and whether the last shutdown was clean."""
 
     clean: bool
@@ -76,14 +76,16 @@ def load_log(
     name: TopicPartition,
     topic_id: Uuid,
     settings: TopicSettings,
-    checkpoints: Checkpoints,
-    meter: Meter | None = None,
+    checkpoints: PartitionCheckpoints,
+    meter: LoadProgressMeter | None = None,
 ) -> LoadedLog:
     """Load one partition. Corrupt files are repaired or quarantined. Safe in any thread, because it does not use the
     descriptor or index cache. Raises OSError, and StartRefused for an unknown message format."""
     try:
         check_formats(directory, None if checkpoints.clean else checkpoints.recovery_point)
-        return _Loader(context, directory, name, topic_id, settings, checkpoints, meter or Meter(directory, 1)).load()
+        return _Loader(
+            context, directory, name, topic_id, settings, checkpoints, meter or LoadProgressMeter(directory, 1)
+        ).load()
     except UnknownFormat as error:
         raise StartRefused(
             f"cannot open partition {name}: {error}. The file was not changed. Upgrade tierd, or move {directory} "
@@ -91,7 +93,7 @@ def load_log(
         ) from error
 
 
-def pending(directory: Path, checkpoints: Checkpoints) -> tuple[int, int]:
+def estimate_recovery(directory: Path, checkpoints: PartitionCheckpoints) -> tuple[int, int]:
     """Return the number of segments and bytes to recover, estimated from file names and sizes."""
     if checkpoints.clean:
         return 0, 0
@@ -109,8 +111,8 @@ class _Loader:
         name: TopicPartition,
         topic_id: Uuid,
         settings: TopicSettings,
-        given: Checkpoints,
-        meter: Meter,
+        given: PartitionCheckpoints,
+        meter: LoadProgressMeter,
     ) -> None:
         self._context = context
         self._disk = context.disk
@@ -124,14 +126,14 @@ class _Loader:
         self._txn_inventory = context.set_aside.txn_listed(name, topic_id)
 
     def load(self) -> LoadedLog:
-        files = tidy(self._directory, self._disk)
+        files = clean_up_leftovers(self._directory, self._disk)
         self._record_missing_segments(files)
-        drop_orphans(self._directory, self._disk, files)
+        remove_orphaned_indexes(self._directory, self._disk, files)
         if not files.logs:
             return self._create_empty(files)
-        segments = Segments([self._open_segment(base, files) for base in sorted(files.logs)])
-        snapshots = Snapshots(self._directory, self._disk, files.of[Suffix.SNAPSHOT])
-        lineage = Lineage.load(self._directory, self._disk)
+        segments = SegmentList([self._open_segment(base, files) for base in sorted(files.logs)])
+        snapshots = ProducerSnapshots(self._directory, self._disk, files.of[Suffix.SNAPSHOT])
+        lineage = LeaderEpochCache.load(self._directory, self._disk)
         log_end = self._open_active(segments.active, files) if self._checkpoints.clean else None
         first = len(segments) if log_end is not None else self._first_to_recover(segments)
         for segment in segments.since(0)[:first]:
@@ -143,7 +145,7 @@ class _Loader:
         old_epochs = lineage.entries
         start = segments[first].base if log_end is None else log_end
         recovery, has_snapshot = self._producers_at(start, segments, snapshots, lineage)
-        recall(recovery.producers, segments, start)
+        load_recent_batches(recovery.producers, segments, start)
         reread = log_end is None
         if log_end is None:
             log_end = self._recover(recovery, segments, snapshots, first)
@@ -186,7 +188,7 @@ class _Loader:
             if not 0 < at < len(logs):
                 continue
             try:
-                end = end_of(self._directory / segment_file(logs[at - 1], Suffix.LOG), logs[at - 1])
+                end = read_end_offset(self._directory / segment_file(logs[at - 1], Suffix.LOG), logs[at - 1])
             except CorruptFile:
                 continue  # validating that segment records the gap
             if end <= base:
@@ -205,12 +207,12 @@ class _Loader:
                     return  # the index will be rebuilt from the log as far as possible
                 merged += (entry for entry in entries if not merged or entry.marker_offset > merged[-1].marker_offset)
         if merged and merged[-1].marker_offset >= lost_base:
-            publish(
+            write_atomically(
                 self._disk, self._directory / segment_file(previous_base, Suffix.TXN_INDEX), encode_txn_index(merged)
             )
             files.of[Suffix.TXN_INDEX].add(previous_base)
 
-    def _first_to_recover(self, segments: Segments) -> int:
+    def _first_to_recover(self, segments: SegmentList) -> int:
         if self._checkpoints.clean:
             return len(segments) - 1  # only the active segment was inconsistent
         first = segments.find(self._checkpoints.recovery_point)
@@ -244,14 +246,16 @@ class _Loader:
             self._settings.segment_index_bytes,
             self._settings.roll_bytes if self._settings.preallocate else None,
         )
-        snapshots = Snapshots(self._directory, self._disk, files.of[Suffix.SNAPSHOT])
-        lineage = Lineage.load(self._directory, self._disk) or Lineage(self._directory, self._disk, [])
+        snapshots = ProducerSnapshots(self._directory, self._disk, files.of[Suffix.SNAPSHOT])
+        lineage = LeaderEpochCache.load(self._directory, self._disk) or LeaderEpochCache(
+            self._directory, self._disk, []
+        )
         if lineage.cut_end(start):
             lineage.save()
         snapshot = snapshots.newest(start, self._now_ms, self._name, self._context.set_aside)
-        producers = snapshot[1] if snapshot is not None and snapshot[0] == start else Producers()
+        producers = snapshot[1] if snapshot is not None and snapshot[0] == start else ProducerStateManager()
         snapshots.sweep({start})
-        known, segments = self._start_known, Segments([segment])
+        known, segments = self._start_known, SegmentList([segment])
         return LoadedLog(
             segments, producers, lineage, snapshots, start, start, start, self._txn_inventory, start_known=known
         )  # fmt: skip
@@ -273,10 +277,14 @@ class _Loader:
                 if segment.size_bytes:
                     first = parse_header(file.read(HEADER_BYTES), 0, segment.where)
                     builder.first_timestamp_ms = first.max_timestamp_ms
-                    if first.base_offset < segment.base or not is_latest(segment, file.fileno(), loaded.offsets, last):
+                    if first.base_offset < segment.base or not is_last_time_entry_valid(
+                        segment, file.fileno(), loaded.offsets, last
+                    ):
                         return None
                 position = loaded.offsets.positions[-1] if len(loaded.offsets) else 0
-                for _, _, last_offset, _ in heads(file.fileno(), position, segment.size_bytes, segment.where):
+                for _, _, last_offset, _ in iter_batch_positions(
+                    file.fileno(), position, segment.size_bytes, segment.where
+                ):
                     end = last_offset + 1
             aborted = read_aborted(segment, None)
         except CorruptFile:
@@ -284,7 +292,7 @@ class _Loader:
         segment.activate(self._disk, builder, aborted)
         return end
 
-    def _rebuild_missing_indexes(self, segments: Segments, files: PartitionFiles, stop: int) -> None:
+    def _rebuild_missing_indexes(self, segments: SegmentList, files: PartitionFiles, stop: int) -> None:
         """Rebuild the missing index files of segments that are not recovered, because an upload needs them."""
         for i in range(min(stop, len(segments) - 1)):
             if not all(segments[i].base in files.of[suffix] for suffix in (Suffix.INDEX, Suffix.TIME_INDEX)):
@@ -293,9 +301,9 @@ class _Loader:
                     segments[i], self._disk, self._settings.index_interval_bytes, self._meter, segments.next_base(i)
                 )
 
-    def _rebuild_epochs(self, segments: Segments, stop: int) -> Lineage:
+    def _rebuild_epochs(self, segments: SegmentList, stop: int) -> LeaderEpochCache:
         """Rebuild the leader epochs from the first *stop* segments. Recovery adds those of the rest."""
-        lineage = Lineage(self._directory, self._disk, [])
+        lineage = LeaderEpochCache(self._directory, self._disk, [])
 
         def on_batch(_: int, __: int, header: BatchHeader) -> None:
             lineage.note(header.leader_epoch, header.base_offset)
@@ -306,13 +314,13 @@ class _Loader:
         return lineage
 
     def _producers_at(
-        self, start: int, segments: Segments, snapshots: Snapshots, lineage: Lineage
-    ) -> tuple[Recovery, bool]:
+        self, start: int, segments: SegmentList, snapshots: ProducerSnapshots, lineage: LeaderEpochCache
+    ) -> tuple[SegmentRecovery, bool]:
         """Load the producer state below *start* from the newest valid snapshot and the batches after it. Also return
         whether there was a snapshot."""
         snapshot = snapshots.newest(start, self._now_ms, self._name, self._context.set_aside)
-        offset, producers = (segments.first.base, Producers()) if snapshot is None else snapshot
-        recovery = Recovery(
+        offset, producers = (segments.first.base, ProducerStateManager()) if snapshot is None else snapshot
+        recovery = SegmentRecovery(
             self._name,
             self._disk,
             self._context.set_aside,
@@ -335,11 +343,13 @@ class _Loader:
             recovery.replay(segment, offset)
         return recovery, snapshot is not None
 
-    def _recover(self, recovery: Recovery, segments: Segments, snapshots: Snapshots, first: int) -> int:
+    def _recover(
+        self, recovery: SegmentRecovery, segments: SegmentList, snapshots: ProducerSnapshots, first: int
+    ) -> int:
         """Recover the segments from index *first* on, and return the log end offset."""
         ends: list[int] = []
         """The end offset of each recovered segment."""
-        earlier_states: list[Producers] = []
+        earlier_states: list[ProducerStateManager] = []
         """The producer state at the end of each one's predecessor."""
         closed = first
         for i in range(first, len(segments)):
@@ -369,14 +379,16 @@ class _Loader:
                 self._gaps.add(gap)
         return ends[-1]
 
-    def _resume_after_hole(self, recovery: Recovery, segments: Segments, snapshots: Snapshots, base: int) -> None:
+    def _resume_after_hole(
+        self, recovery: SegmentRecovery, segments: SegmentList, snapshots: ProducerSnapshots, base: int
+    ) -> None:
         """Continue with the snapshot at *base*, because the missing offsets before it may have ended transactions."""
         producers = snapshots.at(base, self._now_ms)
         if producers is not None:
-            recall(producers, segments, base)
+            load_recent_batches(producers, segments, base)
             recovery.producers = producers
 
-    def _find_gaps(self, recovery: Recovery, ends: list[int], bases: list[int]) -> list[Gap | None]:
+    def _find_gaps(self, recovery: SegmentRecovery, ends: list[int], bases: list[int]) -> list[Gap | None]:
         """Return the gap after each segment but the last, or None. In a compacted log, a hole counts as a gap only if a
         truncation has recorded it."""
         dense = not self._settings.compacted and not recovery.sparse
@@ -386,7 +398,7 @@ class _Loader:
             for end, base in zip(ends, bases, strict=False)
         ]
 
-    def _close(self, segments: Segments, i: int) -> int:
+    def _close(self, segments: SegmentList, i: int) -> int:
         """Close segment *i* and return the next index."""
         segments[i].close()
         segments[i].loaded = None  # the index cache loads them on first use

@@ -12,28 +12,28 @@ from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.spans import uncovered
 from tierd.config.resolve import is_internal
 from tierd.config.topic import TopicSettings
-from tierd.storage.appending import Appended, stamp, write_whole
-from tierd.storage.batch import BatchHeader, ControlType, encode_control_batch, patch
-from tierd.storage.compaction.of_log import Compaction
+from tierd.storage.appending import AppendResult, apply_timestamp_type, write_batch
+from tierd.storage.batch import BatchHeader, ControlType, assign_offset_and_epoch, encode_control_batch
+from tierd.storage.compaction.of_log import LogCompaction
 from tierd.storage.context import LogContext
 from tierd.storage.epochs import EpochEntry
 from tierd.storage.errors import OffsetOutOfRange, ReadOnly, StorageFailed, TransactionRefused
-from tierd.storage.flush import Durability, FlushJob, flush_due
-from tierd.storage.gaps import Gap, Gaps
+from tierd.storage.flush import FlushJob, FlushState, flush_due
+from tierd.storage.gaps import Gap, GapTracker
 from tierd.storage.header import TRANSACTIONAL
-from tierd.storage.healing import SeedFiles, memory_of, recall, restart_empty, set_aside
+from tierd.storage.healing import SeedFiles, load_seed, quarantine_segments, replay_from_seed, reset_to_empty_segment
 from tierd.storage.loader import LoadedLog
 from tierd.storage.log_read import LogReader, SegmentsChanged
-from tierd.storage.look import Looking, look_at
-from tierd.storage.recovery import Cut
-from tierd.storage.replay import aborted_entry, take_in
+from tierd.storage.look import RecordValidator, validate_records
+from tierd.storage.recovery import Truncation
+from tierd.storage.replay import aborted_entry, apply_batch
 from tierd.storage.retention import active_has_expired
 from tierd.storage.roll import must_roll, roll_segments
 from tierd.storage.segment import Segment
-from tierd.storage.segments import Segments
-from tierd.storage.settling import settle
+from tierd.storage.segments import SegmentList
+from tierd.storage.settling import validate_closed_segment
 from tierd.storage.snapshot import ProducerEntry
-from tierd.storage.timelookup import Found, Search, TimeLookup
+from tierd.storage.timelookup import OffsetAndTimestamp, Search, TimeLookup
 from tierd.storage.validate import check_batch
 from tierd.storage.view import EMPTY_SLICE, AbortedTxn, LogSlice, PartitionView, SegmentView, TimestampOffset
 
@@ -68,9 +68,9 @@ class Log:
         before = max(loaded.recovery_point - 1, 0)
         sealed = min(self._segments[self._segments.find(before)].base, before)
         now_ms = context.clock.monotonic_ms()
-        self._flush_state = Durability(loaded.recovery_point, sealed, now_ms, directory.parent)
-        self._gaps = Gaps(context.set_aside.gap_file(name, topic_id), loaded.log_start, loaded.log_end)
-        self.cuts: list[Cut] = loaded.cuts
+        self._flush_state = FlushState(loaded.recovery_point, sealed, now_ms, directory.parent)
+        self._gaps = GapTracker(context.set_aside.gap_file(name, topic_id), loaded.log_start, loaded.log_end)
+        self.cuts: list[Truncation] = loaded.cuts
         """The truncations made by recovery and repairs since startup."""
         self.on_loss: Callable[[], None] | None = None
         """Called when a gap is found after startup, so that the owner calls `judge_gaps`."""
@@ -91,7 +91,7 @@ class Log:
         self._where = str(name)
         self._snapshots = loaded.snapshots
         self._txn_inventory = loaded.listed
-        self.compaction = Compaction(self, self._segments, self._snapshots, context, lambda: self._producers)
+        self.compaction = LogCompaction(self, self._segments, self._snapshots, context, lambda: self._producers)
         self.failed: str | None = None
         """Why appends are rejected after a write or flush with an unknown outcome."""
         self.read_only: str | None = None
@@ -254,14 +254,14 @@ class Log:
 
     def _validate_segment(self, at: int) -> bool:
         """Validate the closed segment with index *at* before its first use; see `validate_closed_segment`."""
-        return settle(self._context, self.name, self._segments, self._gaps, at, self._on_repaired)
+        return validate_closed_segment(self._context, self.name, self._segments, self._gaps, at, self._on_repaired)
 
     def settled(self, base: int) -> bool:
         """Validate the closed segment at *base*, and return False if that had to repair it. Raises RepairInProgress,
         CorruptFile, DiskFull, OSError."""
         return self._reader.is_settled(self._segments.find(base))
 
-    def _on_repaired(self, cut: Cut | None, lost: Gap | None) -> None:
+    def _on_repaired(self, cut: Truncation | None, lost: Gap | None) -> None:
         if cut is not None:
             self.cuts.append(cut)
         if lost is not None and self.on_loss is not None:
@@ -296,7 +296,7 @@ class Log:
         stop = self.last_stable if committed else self.high_watermark
         return self._with_leader_epoch(self._time_lookup.largest(self.local_start, stop))
 
-    def _with_leader_epoch(self, search: Search[Found | None]) -> Search[TimestampOffset | None]:
+    def _with_leader_epoch(self, search: Search[OffsetAndTimestamp | None]) -> Search[TimestampOffset | None]:
         record = yield from search
         if record is None:
             return None
@@ -307,7 +307,9 @@ class Log:
     def recall(self, seed: SeedFiles, at: int) -> None:
         """Restore lost producer state and leader epochs from *seed*, which covers the batches below *at*. Call it
         before `begin`, in any thread, with exclusive use of the log. Raises CorruptFile, DiskFull, OSError."""
-        self._producers = recall(self._context, self.name, self._segments, self._snapshots, self._epoch_cache, seed, at)
+        self._producers = replay_from_seed(
+            self._context, self.name, self._segments, self._snapshots, self._epoch_cache, seed, at
+        )
         self._update_last_stable()
         self._update_visible_offsets()
         self.forgetful = False
@@ -368,11 +370,11 @@ class Log:
         )
         self._checkpoint_log_start()
         if over:  # Keep the diverged epochs until no segment is left, so that a restart detects the divergence.
-            set_aside(self._context, self.name, self._segments, self._snapshots, newest_first=True)
+            quarantine_segments(self._context, self.name, self._segments, self._snapshots, newest_first=True)
             self.high_watermark = self.last_stable = self.log_start
         if seed is not None:
-            self._producers = memory_of(seed, self._epoch_cache, self._context.clock.now_ms())
-        restart_empty(
+            self._producers = load_seed(seed, self._epoch_cache, self._context.clock.now_ms())
+        reset_to_empty_segment(
             self._context, self.name, self._segments, self._snapshots, self._producers, offset, self._settings
         )
         self.log_end = self.local_start = offset
@@ -389,8 +391,8 @@ class Log:
         now_ms: int,
         internal: bool = False,
         in_transaction: bool = False,
-        looking: Looking = look_at,
-    ) -> Appended:
+        looking: RecordValidator = validate_records,
+    ) -> AppendResult:
         """Append the single batch in *records*, assigning its offset and leader epoch in place.
 
         *internal* marks a batch from tierd itself, whose sequence numbers are ignored. *in_transaction* means that the
@@ -406,15 +408,15 @@ class Log:
         elif header.producer_id >= 0:
             duplicate = self._producers.check(header)
             if duplicate is not None:
-                return Appended(duplicate.first_offset, duplicate.last_offset + 1, duplicate.timestamp_ms, True)
+                return AppendResult(duplicate.first_offset, duplicate.last_offset + 1, duplicate.timestamp_ms, True)
         self._check_appendable(header.size_bytes, internal=internal)
         batch = records if records.nbytes == header.size_bytes else records[: header.size_bytes]
-        log_append_time_ms = stamp(batch, header, settings, now_ms)
+        log_append_time_ms = apply_timestamp_type(batch, header, settings, now_ms)
         base = self.log_end
         if must_roll(self._segments.active, header, base, settings):
             self.roll()
         active = self._segments.active
-        patch(batch, 0, base, self.leader_epoch)
+        assign_offset_and_epoch(batch, 0, base, self.leader_epoch)
         header.base_offset = base
         self._write(active, batch)
         active.note(header, now_ms, settings.index_interval_bytes)
@@ -426,7 +428,7 @@ class Log:
         if not self._wait_for_flush:
             self.high_watermark = self.log_end
             self.last_stable = self._stable
-        return Appended(base, self.log_end, log_append_time_ms)
+        return AppendResult(base, self.log_end, log_append_time_ms)
 
     def end_transaction(
         self,
@@ -472,13 +474,13 @@ class Log:
 
     def _write(self, active: Segment, batch: memoryview) -> None:
         try:
-            write_whole(active, batch)
+            write_batch(active, batch)
         except StorageFailed as error:
             self.failed = str(error)
             raise
 
     def _update_producer_state(self, header: BatchHeader, batch: memoryview, active: Segment, now_ms: int) -> None:
-        entry = aborted_entry(take_in(self._producers, header, batch, now_ms))
+        entry = aborted_entry(apply_batch(self._producers, header, batch, now_ms))
         if entry is not None:
             active.note_aborted(entry)
         self._update_last_stable()
@@ -663,7 +665,7 @@ class Log:
             segment.handle.drop()
 
 
-def closed_views(segments: Segments) -> tuple[SegmentView, ...]:
+def closed_views(segments: SegmentList) -> tuple[SegmentView, ...]:
     """Return views of the closed segments, oldest first. Raises OSError."""
     return tuple(_segment_view(segment, next_base) for segment, next_base in segments.ranges())
 
@@ -681,7 +683,7 @@ def _segment_view(segment: Segment, next_base: int) -> SegmentView:
     return segment.view
 
 
-def partition_view(log: Log, segments: Segments, pinned_by: str | None) -> PartitionView:
+def partition_view(log: Log, segments: SegmentList, pinned_by: str | None) -> PartitionView:
     active = segments.active
     return PartitionView(
         name=log.name,

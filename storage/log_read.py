@@ -10,13 +10,13 @@ from collections.abc import Callable, Iterator
 from typing import TypeVar
 
 from tierd.base.errors import CorruptFile, TierdError
-from tierd.storage.errors import Repairing
+from tierd.storage.errors import RepairInProgress
 from tierd.storage.fdcache import FileHandle
 from tierd.storage.header import HEADER_BYTES, LENGTH_END, MAGIC, BatchHeader, parse_header, refuse_unknown_format
 from tierd.storage.indexcache import IndexCache
 from tierd.storage.legacy import resolve_wrapper
 from tierd.storage.segment import Segment
-from tierd.storage.segments import Segments
+from tierd.storage.segments import SegmentList
 from tierd.storage.sparse import OffsetEntries
 from tierd.storage.view import EMPTY_SLICE, AbortedTxn, FileSpan, LogSlice
 
@@ -30,7 +30,7 @@ _MAX_SPANS = 64
 
 _Result = TypeVar("_Result")
 
-Head = tuple[int, int, int, int]
+BatchPosition = tuple[int, int, int, int]
 """The position, base offset, last offset and size of a batch. The base offset of a v0 or v1 wrapper is not in its
 header and is given as the last offset; `read_header` finds the real one."""
 
@@ -42,7 +42,7 @@ class SegmentsChanged(TierdError):
 class LogReader:
     """Finds batches in the segments of one partition."""
 
-    def __init__(self, segments: Segments, indexes: IndexCache, settle: Callable[[int], bool]) -> None:
+    def __init__(self, segments: SegmentList, indexes: IndexCache, settle: Callable[[int], bool]) -> None:
         """*settle* validates the closed segment with a given index before first use, and returns False on a repair."""
         self._segments = segments
         self._indexes = indexes
@@ -138,7 +138,7 @@ class LogReader:
         otherwise return False. Raises SegmentsChanged."""
         try:
             unchanged = self.is_settled(at)
-        except Repairing:
+        except RepairInProgress:
             if must:
                 raise
             return False
@@ -187,7 +187,7 @@ class LogReader:
 
         def search(entries: OffsetEntries) -> int:
             begin = max(start, entries.floor_position(limit))
-            for position, base, _, size in heads(fd, begin, end, segment.where):
+            for position, base, _, size in iter_batch_positions(fd, begin, end, segment.where):
                 if position + size > limit and not (first and position == start):
                     segment.hint(base, position)
                     return position
@@ -199,7 +199,7 @@ class LogReader:
         """Return whether the time index entry *time* matches the log. Raises CorruptFile, OSError."""
         fd = segment.handle.acquire()
         try:
-            return self._search_index(segment, lambda entries: has_time(segment, fd, entries, time))
+            return self._search_index(segment, lambda entries: is_time_entry_valid(segment, fd, entries, time))
         finally:
             segment.handle.release()
 
@@ -247,7 +247,7 @@ class LogReader:
             fd = segment.handle.acquire()
             try:
                 begin = self.locate(segment, fd, offset)
-                for position, _, _, size in heads(fd, begin, segment.size_bytes, segment.where):
+                for position, _, _, size in iter_batch_positions(fd, begin, segment.size_bytes, segment.where):
                     batch = os.pread(fd, size, position)
                     header = parse_header(batch, 0, segment.where)
                     if header.is_wrapper:
@@ -263,7 +263,7 @@ def _seek(segment: Segment, fd: int, entries: OffsetEntries, offset: int) -> int
     at = entries.floor_at(offset)
     begin = entries.positions[at] if at >= 0 else 0
     expected = entries.relatives[at] + entries.base if at >= 0 else None
-    for position, _, last, _ in heads(fd, begin, segment.size_bytes, segment.where):
+    for position, _, last, _ in iter_batch_positions(fd, begin, segment.size_bytes, segment.where):
         if expected is not None and last != expected:
             raise CorruptFile(segment.where, position, f"the index expects last offset {expected}, found {last}")
         if last >= offset:
@@ -278,29 +278,29 @@ def _first_from(segment: Segment, fd: int, entries: OffsetEntries, position: int
     if found is None or entries.from_log:
         return found if found is None else found[0]
     offset, begin = found
-    _, _, last, _ = next(heads(fd, begin, segment.size_bytes, segment.where))
+    _, _, last, _ = next(iter_batch_positions(fd, begin, segment.size_bytes, segment.where))
     if last != offset:
         raise CorruptFile(segment.where, begin, f"the index expects last offset {offset}, found {last}")
     return offset
 
 
-def is_latest(segment: Segment, fd: int, entries: OffsetEntries, time: tuple[int, int] | None) -> bool:
+def is_last_time_entry_valid(segment: Segment, fd: int, entries: OffsetEntries, time: tuple[int, int] | None) -> bool:
     """Return whether *time*, the last time index entry, matches its batch and no batch at the end of the segment has a
     larger timestamp. Raises CorruptFile."""
     if time is None:
         return True
     begin = entries.positions[-1] if len(entries) else 0
-    return has_time(segment, fd, entries, time) and all(
+    return is_time_entry_valid(segment, fd, entries, time) and all(
         parse_header(os.pread(fd, HEADER_BYTES, position), 0, segment.where).max_timestamp_ms <= time[0]
-        for position, *_ in heads(fd, begin, segment.size_bytes, segment.where)
+        for position, *_ in iter_batch_positions(fd, begin, segment.size_bytes, segment.where)
     )
 
 
-def has_time(segment: Segment, fd: int, entries: OffsetEntries, time: tuple[int, int]) -> bool:
+def is_time_entry_valid(segment: Segment, fd: int, entries: OffsetEntries, time: tuple[int, int]) -> bool:
     """Return whether the time index entry *time* has the max timestamp of its batch. Raises CorruptFile."""
     timestamp_ms, offset = time
     at = entries.floor_at(offset)
-    for position, base, last, _ in heads(
+    for position, base, last, _ in iter_batch_positions(
         fd, entries.positions[at] if at >= 0 else 0, segment.size_bytes, segment.where
     ):
         if last >= offset:
@@ -309,7 +309,9 @@ def has_time(segment: Segment, fd: int, entries: OffsetEntries, time: tuple[int,
     return False
 
 
-def heads(fd: int, position: int, end: int, where: str, floor: int | None = None) -> Iterator[Head]:
+def iter_batch_positions(
+    fd: int, position: int, end: int, where: str, floor: int | None = None
+) -> Iterator[BatchPosition]:
     """Yield the batches between the batch boundary *position* and *end*. Raises CorruptFile. If *floor*, an offset at
     or below the first batch, is given, a batch of a newer format raises UnknownFormat."""
     window, start = b"", position

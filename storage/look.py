@@ -13,8 +13,8 @@ from tierd.storage.errors import InvalidRecord, InvalidTimestamp, RecordError
 from tierd.storage.header import LOG_APPEND_TIME, BatchHeader, parse_header
 from tierd.storage.records import iter_records
 
-SHORT_RECORDS: Final = 200
-SHORT_BYTES: Final = 64 * 1024
+MAX_INLINE_RECORDS: Final = 200
+MAX_INLINE_BYTES: Final = 64 * 1024
 _MAX_INLINE_RECORD_BYTES: Final = 16 * 1024
 """A larger compressed record is not validated inline, because a few bytes can expand enormously."""
 _NO_TIMESTAMP: Final = -1
@@ -22,7 +22,7 @@ _MAX_RECORD_ERRORS: Final = 100
 
 
 @dataclass(frozen=True, slots=True)
-class Look:
+class RecordChecks:
     """The checks to apply to each record of a batch."""
 
     where: str
@@ -36,7 +36,7 @@ class Look:
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class ValidationResult:
     """The violations found in a batch. `check` raises the first kind that is present."""
 
     largest_ms: int | None = None
@@ -56,46 +56,46 @@ class Verdict:
             raise InvalidRecord(_keyless_text(self.keyless, self.keyless_errors), self.keyless_errors)
 
 
-class Looking(Protocol):
+class RecordValidator(Protocol):
     """Validates the records of a batch, or raises ValidationDeferred."""
 
-    def __call__(self, batch: memoryview, header: BatchHeader, look: Look, /) -> Verdict: ...
+    def __call__(self, batch: memoryview, header: BatchHeader, look: RecordChecks, /) -> ValidationResult: ...
 
 
-class LongLook(TierdError):
+class ValidationDeferred(TierdError):
     """The batch is too large to validate inline. Nothing was written; validate it elsewhere and retry."""
 
-    def __init__(self, look: Look) -> None:
+    def __init__(self, look: RecordChecks) -> None:
         super().__init__(f"{look.where}: the batch is too large to validate on the event loop")
         self.look = look
 
 
-def look_at(batch: memoryview, header: BatchHeader, look: Look) -> Verdict:
+def validate_records(batch: memoryview, header: BatchHeader, look: RecordChecks) -> ValidationResult:
     """Validate all records, however long that takes."""
     try:
         return _validate(batch, header, look, LIMIT_BYTES)
     except CorruptFile as error:
-        return Verdict(broken=f"the records of the batch cannot be decoded: {error.reason}")
+        return ValidationResult(broken=f"the records of the batch cannot be decoded: {error.reason}")
 
 
-def look_briefly(batch: memoryview, header: BatchHeader, look: Look) -> Verdict:
+def validate_records_inline(batch: memoryview, header: BatchHeader, look: RecordChecks) -> ValidationResult:
     """Validate the records if that takes only a millisecond or two. Otherwise raise ValidationDeferred."""
-    if header.count > SHORT_RECORDS or header.size_bytes > SHORT_BYTES:
-        raise LongLook(look)
+    if header.count > MAX_INLINE_RECORDS or header.size_bytes > MAX_INLINE_BYTES:
+        raise ValidationDeferred(look)
     if header.codec == Codec.NONE:
-        return look_at(batch, header, look)
+        return validate_records(batch, header, look)
     try:
         return _validate(batch, header, look, _MAX_INLINE_RECORD_BYTES)
     except CorruptFile as error:
-        raise LongLook(look) from error  # the cause may be just a large record
+        raise ValidationDeferred(look) from error  # the cause may be just a large record
 
 
-def look_at_bytes(batch: memoryview, look: Look) -> Verdict:
+def validate_batch_bytes(batch: memoryview, look: RecordChecks) -> ValidationResult:
     """Like `validate_records`, for a batch whose header has already been validated."""
-    return look_at(batch, parse_header(batch), look)
+    return validate_records(batch, parse_header(batch), look)
 
 
-def _validate(batch: memoryview, header: BatchHeader, checks: Look, limit_bytes: int) -> Verdict:
+def _validate(batch: memoryview, header: BatchHeader, checks: RecordChecks, limit_bytes: int) -> ValidationResult:
     min_ms, max_ms = checks.between_ms or (0, 0)
     out_of_range: list[RecordError] = []
     keyless: list[int] = []
@@ -113,14 +113,14 @@ def _validate(batch: memoryview, header: BatchHeader, checks: Look, limit_bytes:
         if checks.decode:
             if record.offset != header.base_offset + i:
                 delta = record.offset - header.base_offset
-                return Verdict(
+                return ValidationResult(
                     out_of_range=tuple(out_of_range), broken=f"record {i} of the batch has offset delta {delta}"
                 )
             if record.key is None and checks.keys:
                 keyless.append(i)
     text = f"Compacted topic cannot accept message without key in topic partition {checks.where}"
     keyless_errors = tuple([RecordError(i, text) for i in keyless[:_MAX_RECORD_ERRORS]])
-    return Verdict(largest, tuple(out_of_range), None, len(keyless), keyless_errors)
+    return ValidationResult(largest, tuple(out_of_range), None, len(keyless), keyless_errors)
 
 
 def _out_of_range(i: int, timestamp_ms: int, min_ms: int, max_ms: int) -> RecordError:

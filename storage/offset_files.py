@@ -9,7 +9,7 @@ import threading
 from collections.abc import Mapping
 from pathlib import Path
 
-from tierd.base.disk import Disk, publish
+from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import TopicPartition
 from tierd.storage.checkpoints import encode_checkpoint, parse_checkpoint, read_checkpoint
@@ -17,7 +17,7 @@ from tierd.storage.checkpoints import encode_checkpoint, parse_checkpoint, read_
 log = logging.getLogger(__name__)
 
 
-class OffsetFiles:
+class OffsetCheckpoints:
     """The `*-offset-checkpoint` files of one data directory."""
 
     def __init__(self, directory: Path, disk: Disk) -> None:
@@ -44,10 +44,10 @@ class OffsetFiles:
         """Return whether the file was successfully read or written."""
         return name in self._written
 
-    def prepare(self, name: str, offsets: Mapping[TopicPartition, int]) -> "PreparedFile":
+    def prepare(self, name: str, offsets: Mapping[TopicPartition, int]) -> "PreparedCheckpoint":
         """Capture the file's new contents. The result can be written in any thread."""
         self._version += 1
-        return PreparedFile(self, name, self._version, encode_checkpoint(offsets))
+        return PreparedCheckpoint(self, name, self._version, encode_checkpoint(offsets))
 
     def write(self, name: str, number: int, raw: bytes) -> None:
         with self._lock:
@@ -55,7 +55,7 @@ class OffsetFiles:
             if number < last_number:
                 return
             if raw != last_raw:
-                publish(self._disk, self._directory / name, raw)
+                write_atomically(self._disk, self._directory / name, raw)
             self._written[name] = (number, raw)
 
     def strike(self, name: str, partition: TopicPartition) -> None:
@@ -67,14 +67,14 @@ class OffsetFiles:
             rows = parse_checkpoint(last_raw)
             del rows[partition]
             raw = encode_checkpoint(rows)
-            publish(self._disk, self._directory / name, raw)
+            write_atomically(self._disk, self._directory / name, raw)
             self._written[name] = (last_number, raw)
 
 
-class PreparedFile:
+class PreparedCheckpoint:
     """The captured contents of one checkpoint file."""
 
-    def __init__(self, files: OffsetFiles, name: str, number: int, raw: bytes) -> None:
+    def __init__(self, files: OffsetCheckpoints, name: str, number: int, raw: bytes) -> None:
         self._files = files
         self._name = name
         self._version = number

@@ -13,13 +13,13 @@ from tierd.storage.batch import BatchHeader, ControlType
 from tierd.storage.errors import CoordinatorFenced, InTransaction, OutOfOrderSequence, ProducerFenced
 from tierd.storage.snapshot import ProducerEntry
 
-REMEMBERED_BATCHES = 5
+RETAINED_BATCHES = 5
 """The number of batches per producer kept for duplicate detection: a client's maximum of in-flight requests."""
 _SEQUENCES = 2**31
 
 
 @dataclass(slots=True)
-class WrittenBatch:
+class BatchMetadata:
     """The sequence numbers and offsets of an appended batch."""
 
     first_sequence: int
@@ -45,7 +45,7 @@ class CompletedTxn:
     """The last stable offset after the marker."""
 
 
-class Producer:
+class ProducerState:
     """The state of one producer id."""
 
     __slots__ = ("batches", "coordinator_epoch", "epoch", "producer_id", "seen_ms", "timestamp_ms", "txn_first_offset")
@@ -53,7 +53,7 @@ class Producer:
     def __init__(self, producer_id: int, epoch: int) -> None:
         self.producer_id = producer_id
         self.epoch = epoch
-        self.batches: deque[WrittenBatch] = deque(maxlen=REMEMBERED_BATCHES)
+        self.batches: deque[BatchMetadata] = deque(maxlen=RETAINED_BATCHES)
         self.timestamp_ms = -1
         self.coordinator_epoch: int | None = None
         self.txn_first_offset: int | None = None
@@ -65,7 +65,7 @@ class Producer:
             self.epoch = epoch
             self.batches.clear()
 
-    def find(self, first_sequence: int, last_sequence: int) -> WrittenBatch | None:
+    def find(self, first_sequence: int, last_sequence: int) -> BatchMetadata | None:
         for batch in self.batches:
             if batch.first_sequence == first_sequence and batch.last_sequence == last_sequence:
                 return batch
@@ -89,11 +89,11 @@ class Producer:
         )
 
 
-class Producers:
+class ProducerStateManager:
     """The state of all producers of one partition. Event loop thread only."""
 
     def __init__(self) -> None:
-        self._producers: dict[int, Producer] = {}
+        self._producers: dict[int, ProducerState] = {}
         self._open: dict[int, int] = {}
         """The first offset of each producer's open transaction. Insertion order is offset order."""
 
@@ -101,7 +101,7 @@ class Producers:
         return len(self._producers)
 
     @property
-    def producers(self) -> Iterable[Producer]:
+    def producers(self) -> Iterable[ProducerState]:
         return self._producers.values()
 
     @property
@@ -115,7 +115,7 @@ class Producers:
     def largest_id(self) -> int | None:
         return max(self._producers, default=None)
 
-    def check(self, header: BatchHeader) -> WrittenBatch | None:
+    def check(self, header: BatchHeader) -> BatchMetadata | None:
         """Return the stored batch if *header* is a duplicate, or None if it is new and may be appended. Raises
         ProducerFenced, OutOfOrderSequence, InTransaction."""
         producer = self._producers.get(header.producer_id)
@@ -208,7 +208,7 @@ class Producers:
 
     def recall(self, earlier: Iterable[BatchHeader]) -> None:
         """Add older data batches, oldest first, for duplicate detection. Unknown producers and epochs are ignored."""
-        by_producer: dict[int, list[WrittenBatch]] = {}
+        by_producer: dict[int, list[BatchMetadata]] = {}
         for header in earlier:
             producer = self._producers.get(header.producer_id)
             if (
@@ -220,13 +220,13 @@ class Producers:
                 by_producer.setdefault(header.producer_id, []).append(_batch_metadata(header))
         for producer_id, batches in by_producer.items():
             producer = self._producers[producer_id]
-            free_slots = REMEMBERED_BATCHES - len(producer.batches)
+            free_slots = RETAINED_BATCHES - len(producer.batches)
             producer.batches.extendleft(reversed(batches[-free_slots:] if free_slots else []))
 
-    def _get_or_create(self, producer_id: int, epoch: int, seen_ms: int) -> Producer:
+    def _get_or_create(self, producer_id: int, epoch: int, seen_ms: int) -> ProducerState:
         producer = self._producers.get(producer_id)
         if producer is None:
-            producer = self._producers[producer_id] = Producer(producer_id, epoch)
+            producer = self._producers[producer_id] = ProducerState(producer_id, epoch)
         else:
             producer.enter_epoch(epoch)
         producer.seen_ms = seen_ms
@@ -248,19 +248,19 @@ class Producers:
         return [producer.entry() for producer in self._producers.values()]
 
     @classmethod
-    def from_entries(cls, entries: Iterable[ProducerEntry], seen_ms: int) -> "Producers":
+    def from_entries(cls, entries: Iterable[ProducerEntry], seen_ms: int) -> "ProducerStateManager":
         """Load a snapshot, treating all producers as active at *seen_ms*. Kafka instead drops producers whose record
         timestamps are old, and so accepts their retries as new. Keeping them is safer, and `expire` bounds it."""
         self = cls()
         for entry in entries:
-            producer = self._producers[entry.producer_id] = Producer(entry.producer_id, entry.epoch)
+            producer = self._producers[entry.producer_id] = ProducerState(entry.producer_id, entry.epoch)
             producer.timestamp_ms = entry.timestamp_ms
             producer.coordinator_epoch = entry.coordinator_epoch
             producer.txn_first_offset = entry.txn_first_offset
             producer.seen_ms = seen_ms
             if entry.last_offset is not None and entry.last_sequence is not None:
                 producer.batches.append(
-                    WrittenBatch(
+                    BatchMetadata(
                         (entry.last_sequence - entry.offset_delta) % _SEQUENCES,
                         entry.last_sequence,
                         entry.last_offset,
@@ -275,13 +275,13 @@ class Producers:
         return self
 
 
-def _check_epoch(producer: Producer, epoch: int, *, rise: int = 0) -> None:
+def _check_epoch(producer: ProducerState, epoch: int, *, rise: int = 0) -> None:
     if epoch < producer.epoch + rise:
         raise ProducerFenced(f"producer {producer.producer_id}: epoch {epoch} is fenced; the log has {producer.epoch}")
 
 
-def _batch_metadata(header: BatchHeader) -> WrittenBatch:
-    return WrittenBatch(
+def _batch_metadata(header: BatchHeader) -> BatchMetadata:
+    return BatchMetadata(
         header.base_sequence,
         last_sequence(header),
         header.last_offset,

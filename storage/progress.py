@@ -9,7 +9,7 @@ from tierd.base.errors import TierdError
 from tierd.storage.scan import Read
 
 
-class OpeningStopped(TierdError):
+class LoadCancelled(TierdError):
     """Loading was cancelled. The next startup continues from the current state of the files."""
 
 
@@ -18,7 +18,7 @@ REPORT_BYTES = 8 * 1024 * 1024
 
 
 @dataclass(frozen=True, slots=True)
-class Progress:
+class LoadProgress:
     """The remaining work in one data directory."""
 
     directory: Path
@@ -29,15 +29,15 @@ class Progress:
     bytes_left: int
 
 
-OnProgress = Callable[[Progress], None]
+OnProgress = Callable[[LoadProgress], None]
 """Called by the loading threads, one call at a time. It may raise LoadCancelled to stop them."""
 
 
-def no_progress(_: Progress) -> None:
+def no_progress(_: LoadProgress) -> None:
     return
 
 
-class Meter:
+class LoadProgressMeter:
     """Counts the recovery work of one data directory. Thread-safe."""
 
     def __init__(self, directory: Path, logs: int, on_progress: OnProgress = no_progress) -> None:
@@ -75,7 +75,7 @@ class Meter:
     def _read(self, size_bytes: int) -> None:
         with self._lock:
             if self._stopped:
-                raise OpeningStopped
+                raise LoadCancelled
             self._bytes_left = max(0, self._bytes_left - size_bytes)
             self.bytes_read += size_bytes
             self._unreported_bytes += size_bytes
@@ -100,4 +100,6 @@ class Meter:
 
     def _report(self) -> None:
         self._unreported_bytes = 0
-        self._on_progress(Progress(self._directory, self._logs, self._logs_left, self._segments_left, self._bytes_left))
+        self._on_progress(
+            LoadProgress(self._directory, self._logs, self._logs_left, self._segments_left, self._bytes_left)
+        )

@@ -12,20 +12,20 @@ from tierd.storage.batch import BatchHeader
 from tierd.storage.header import HEADER_BYTES, parse_header
 from tierd.storage.index import OffsetIndex
 from tierd.storage.names import Suffix
-from tierd.storage.producers import REMEMBERED_BATCHES, Producers
+from tierd.storage.producers import RETAINED_BATCHES, ProducerStateManager
 from tierd.storage.segment import Segment
-from tierd.storage.segments import Segments
+from tierd.storage.segments import SegmentList
 
 TAIL_BYTES = 4 * MIB
 """How much of the log to search. It must hold five batches of a producer and those of others in between."""
 _WINDOW_BYTES = 64 * 1024
 
 
-def recall(producers: Producers, segments: Segments, stop: int) -> None:
+def load_recent_batches(producers: ProducerStateManager, segments: SegmentList, stop: int) -> None:
     """Add the batches before offset *stop* to *producers*, the state at that offset. Safe in any thread. Only headers
     are read, and only if a producer wrote in the tail. Corruption ends the search early."""
     oldest = [
-        state.batches[0].first_offset for state in producers.producers if 0 < len(state.batches) < REMEMBERED_BATCHES
+        state.batches[0].first_offset for state in producers.producers if 0 < len(state.batches) < RETAINED_BATCHES
     ]
     if not oldest:
         return

@@ -11,7 +11,7 @@ from typing_extensions import Buffer
 
 from tierd.base.errors import CorruptFile
 from tierd.storage import varint
-from tierd.storage.compression import LIMIT_BYTES, Codec, pieces
+from tierd.storage.compression import LIMIT_BYTES, Codec, decompress_chunks
 from tierd.storage.header import HEADER_BYTES, BatchHeader
 from tierd.storage.legacy import iter_messages
 
@@ -68,7 +68,7 @@ def _iter_compressed(payload: memoryview, header: BatchHeader, where: str, limit
     buffer = bytearray()
     at, left = 0, header.count
     need = 1
-    for piece in pieces(header.codec, payload, where):
+    for piece in decompress_chunks(header.codec, payload, where):
         buffer += piece
         while left and len(buffer) - at >= need:
             try:

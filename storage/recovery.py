@@ -8,25 +8,25 @@ from dataclasses import dataclass
 from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import TopicPartition
-from tierd.storage.aborted import AbortedEntries
-from tierd.storage.batch import BatchHeader, size_at
+from tierd.storage.aborted import AbortedTransactions
+from tierd.storage.batch import BatchHeader, batch_size_at
 from tierd.storage.gaps import Gap
 from tierd.storage.header import LENGTH_END, MIN_BATCH_BYTES
 from tierd.storage.indexing import IndexBuilder
-from tierd.storage.lineage import Lineage
+from tierd.storage.lineage import LeaderEpochCache
 from tierd.storage.names import Suffix
-from tierd.storage.producers import CompletedTxn, Producers
-from tierd.storage.progress import Meter
+from tierd.storage.producers import CompletedTxn, ProducerStateManager
+from tierd.storage.progress import LoadProgressMeter
 from tierd.storage.remaking import walk_segment
-from tierd.storage.replay import aborted_entry, take_in
+from tierd.storage.replay import aborted_entry, apply_batch
 from tierd.storage.scan import scan_segment
 from tierd.storage.segment import Segment, read_aborted
-from tierd.storage.setaside import SetAside
+from tierd.storage.setaside import Quarantine
 from tierd.storage.txnindex import AbortedEntry
 
 
 @dataclass(frozen=True, slots=True)
-class Cut:
+class Truncation:
     """The bytes that recovery removed from the end of a segment."""
 
     base: int
@@ -37,8 +37,8 @@ class Cut:
     reason: str
 
 
-def cut_off(
-    set_aside: SetAside,
+def truncate_segment(
+    set_aside: Quarantine,
     disk: Disk,
     name: TopicPartition,
     segment: Segment,
@@ -46,7 +46,7 @@ def cut_off(
     next_offset: int,
     reason: str,
     inode: int | None = None,
-) -> Cut | None:
+) -> Truncation | None:
     """Quarantine the bytes from *position* on, and durably truncate the `.log`. Return None if they were all zeros.
 
     Safe in any thread if *inode* is given: CorruptFile is raised if the file has been replaced. The caller updates the
@@ -63,21 +63,21 @@ def cut_off(
     finally:
         file.close()
     disk.set_mtime(path, segment.append_ms)
-    return None if kept is None else Cut(segment.base, next_offset, position, size_bytes - position, reason)
+    return None if kept is None else Truncation(segment.base, next_offset, position, size_bytes - position, reason)
 
 
-class Recovery:
+class SegmentRecovery:
     """Scans the segments of one partition in order, and updates its producer state and leader epochs."""
 
     def __init__(
         self,
         name: TopicPartition,
         disk: Disk,
-        set_aside: SetAside,
-        producers: Producers,
-        lineage: Lineage,
+        set_aside: Quarantine,
+        producers: ProducerStateManager,
+        lineage: LeaderEpochCache,
         now_ms: int,
-        meter: Meter | None = None,
+        meter: LoadProgressMeter | None = None,
         on_gap: Callable[[Gap], None] | None = None,
         on_lost_end: Callable[[int], None] | None = None,
     ) -> None:
@@ -92,7 +92,7 @@ class Recovery:
         self._on_gap = on_gap
         self.producers = producers
         self.lineage = lineage
-        self.cuts: list[Cut] = []
+        self.cuts: list[Truncation] = []
         self.sparse = False
         """Whether a recovered segment had holes in its offsets, which means that it was compacted."""
 
@@ -126,7 +126,7 @@ class Recovery:
         scan = walk_segment(segment, on_batch, next_base, self._meter)
         if next_base is not None and scan.next_offset < next_base:
             aborted += _aborts_in_lost_range(segment, scan.next_offset, next_base)
-        segment.activate(self._disk, builder, AbortedEntries())
+        segment.activate(self._disk, builder, AbortedTransactions())
         if scan.good_bytes < segment.size_bytes:
             if next_base is not None and scan.next_offset < next_base and self._on_gap is not None:
                 self._on_gap((scan.next_offset, next_base))
@@ -135,7 +135,9 @@ class Recovery:
                 if end > scan.next_offset:
                     self._on_lost_end(end)
             reason = scan.problem.reason if scan.problem is not None else ""
-            cut = cut_off(self._set_aside, self._disk, self._name, segment, scan.good_bytes, scan.next_offset, reason)
+            cut = truncate_segment(
+                self._set_aside, self._disk, self._name, segment, scan.good_bytes, scan.next_offset, reason
+            )
             segment.size_bytes = scan.good_bytes
             if cut is not None:
                 self.cuts.append(cut)
@@ -153,7 +155,7 @@ class Recovery:
 
     def _apply(self, fd: int, position: int, header: BatchHeader) -> CompletedTxn | None:
         batch = os.pread(fd, header.size_bytes, position) if header.control else b""
-        return take_in(self.producers, header, batch, self._now_ms)
+        return apply_batch(self.producers, header, batch, self._now_ms)
 
     def _rewrite_indexes(self, segment: Segment, aborted: list[AbortedEntry]) -> None:
         """Rewrite all index files from scratch, because their contents cannot be trusted."""
@@ -167,9 +169,9 @@ def _end_after_corruption(segment: Segment, position: int, next_offset: int) -> 
     """Return the end offset of the valid batches after the corrupt one at *position*, or *next_offset* if none."""
     with segment.handle.path.open("rb", buffering=0) as file:
         frame = os.pread(file.fileno(), LENGTH_END, position)
-        if len(frame) < LENGTH_END or size_at(frame) < MIN_BATCH_BYTES:
+        if len(frame) < LENGTH_END or batch_size_at(frame) < MIN_BATCH_BYTES:
             return next_offset
-        scan = scan_segment(file.fileno(), segment.size_bytes, segment.base, start=position + size_at(frame))
+        scan = scan_segment(file.fileno(), segment.size_bytes, segment.base, start=position + batch_size_at(frame))
         scan.next_offset = next_offset
         return max((header.next_offset for _, header in scan), default=next_offset)
 

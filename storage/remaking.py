@@ -7,21 +7,21 @@ from pathlib import Path
 
 from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile
-from tierd.storage.aborted import AbortedEntries
+from tierd.storage.aborted import AbortedTransactions
 from tierd.storage.batch import BatchHeader
 from tierd.storage.errors import UnknownFormat
 from tierd.storage.indexing import IndexBuilder
 from tierd.storage.names import TMP, Suffix, segment_file
-from tierd.storage.progress import Meter
+from tierd.storage.progress import LoadProgressMeter
 from tierd.storage.scan import SegmentScan, pread, scan_segment
-from tierd.storage.segment import Indexes, Segment
+from tierd.storage.segment import Segment, SegmentIndexes
 
 OnBatch = Callable[[int, int, BatchHeader], None]
 """Called with the file descriptor, position and header of each valid batch."""
 
 
 @dataclass(frozen=True, slots=True)
-class Remade:
+class StagedFiles:
     """Temporary files that will replace files of a segment. Startup removes any that are left over."""
 
     segment: Segment
@@ -45,21 +45,21 @@ class Remade:
 
 
 @dataclass(frozen=True, slots=True)
-class RemadeIndexes:
+class RebuiltIndexes:
     """The offset index and time index for the first `size_bytes` of a segment."""
 
-    files: Remade
-    indexes: Indexes
+    files: StagedFiles
+    indexes: SegmentIndexes
     size_bytes: int
     next_offset: int
 
 
 @dataclass(frozen=True, slots=True)
-class RemadeAborted:
+class RebuiltTxnIndex:
     """The aborted transactions found in a segment, and the staged `.txnindex` that holds them."""
 
-    file: Remade
-    entries: AbortedEntries
+    file: StagedFiles
+    entries: AbortedTransactions
 
     def put(self) -> bool:
         """Like `StagedFiles.put`, but delete the `.txnindex` if there are no entries."""
@@ -76,7 +76,7 @@ def walk_segment(
     segment: Segment,
     on_batch: OnBatch,
     stop: int | None = None,
-    meter: Meter | None = None,
+    meter: LoadProgressMeter | None = None,
     size_bytes: int | None = None,
 ) -> SegmentScan:
     """Call *on_batch* for the valid batches of a segment, or of its first *size_bytes*. Safe in any thread.
@@ -111,10 +111,10 @@ def walk_segment(
 def build_indexes(
     segment: Segment,
     interval_bytes: int,
-    meter: Meter | None = None,
+    meter: LoadProgressMeter | None = None,
     stop: int | None = None,
     size_bytes: int | None = None,
-) -> tuple[Indexes, int]:
+) -> tuple[SegmentIndexes, int]:
     """Return the indexes of the valid batches below *stop*, and the offset after them. Safe in any thread."""
     builder = IndexBuilder(segment.base)
 
@@ -123,10 +123,12 @@ def build_indexes(
 
     scan = walk_segment(segment, on_batch, stop, meter, size_bytes)
     builder.note_time()
-    return Indexes(builder.offsets, builder.times), scan.next_offset
+    return SegmentIndexes(builder.offsets, builder.times), scan.next_offset
 
 
-def rebuild_indexes(segment: Segment, disk: Disk, interval_bytes: int, meter: Meter, stop: int | None) -> None:
+def rebuild_indexes(
+    segment: Segment, disk: Disk, interval_bytes: int, meter: LoadProgressMeter, stop: int | None
+) -> None:
     """Build a closed segment's indexes and durably overwrite its index files."""
     indexes, _ = build_indexes(segment, interval_bytes, meter, stop)
     for suffix, raw in ((Suffix.INDEX, indexes.offsets.to_bytes()), (Suffix.TIME_INDEX, indexes.times.to_bytes())):
@@ -134,15 +136,15 @@ def rebuild_indexes(segment: Segment, disk: Disk, interval_bytes: int, meter: Me
         disk.fsync_file(segment.path(suffix))
 
 
-def remake(disk: Disk, segment: Segment, interval_bytes: int, size_bytes: int) -> RemadeIndexes:
+def stage_rebuilt_indexes(disk: Disk, segment: Segment, interval_bytes: int, size_bytes: int) -> RebuiltIndexes:
     """Stage indexes for the valid batches in the first *size_bytes*, in any thread. Raises DiskFull, OSError."""
     indexes, next_offset = build_indexes(segment, interval_bytes, size_bytes=size_bytes)
     raw = {Suffix.INDEX: indexes.offsets.to_bytes(), Suffix.TIME_INDEX: indexes.times.to_bytes()}
     indexes.offsets.written, indexes.times.written = len(indexes.offsets), len(indexes.times)
-    return RemadeIndexes(write_beside(disk, segment, raw), indexes, size_bytes, next_offset)
+    return RebuiltIndexes(stage_files(disk, segment, raw), indexes, size_bytes, next_offset)
 
 
-def write_beside(disk: Disk, segment: Segment, contents: Mapping[Suffix, bytes]) -> Remade:
+def stage_files(disk: Disk, segment: Segment, contents: Mapping[Suffix, bytes]) -> StagedFiles:
     """Durably write *contents* to temporary files, in any thread. DiskFull and OSError leave none behind."""
     directory = segment.directory
     paths = {directory / segment_file(segment.base, suffix): raw for suffix, raw in contents.items()}
@@ -153,7 +155,7 @@ def write_beside(disk: Disk, segment: Segment, contents: Mapping[Suffix, bytes])
     except BaseException:
         _discard(disk, paths)
         raise
-    return Remade(segment, directory, tuple(paths), disk)
+    return StagedFiles(segment, directory, tuple(paths), disk)
 
 
 def _discard(disk: Disk, paths: Iterable[Path]) -> None:

@@ -5,23 +5,23 @@ from pathlib import Path
 
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.config.topic import TopicSettings
-from tierd.storage.aborted import AbortedEntries
+from tierd.storage.aborted import AbortedTransactions
 from tierd.storage.context import LogContext
 from tierd.storage.epochs import EpochEntry
 from tierd.storage.indexing import IndexBuilder
-from tierd.storage.lineage import Lineage
+from tierd.storage.lineage import LeaderEpochCache
 from tierd.storage.loader import LoadedLog
 from tierd.storage.log import Log
 from tierd.storage.names import partition_directory
-from tierd.storage.producers import Producers
+from tierd.storage.producers import ProducerStateManager
 from tierd.storage.segment import Segment
-from tierd.storage.segments import Segments
-from tierd.storage.snapshots import Snapshots
+from tierd.storage.segments import SegmentList
+from tierd.storage.snapshots import ProducerSnapshots
 
 READ_ONLY = "this partition is read-only: tierd is running in archive mode"
 
 
-def remote_only(
+def make_remote_only_log(
     context: LogContext,
     home: Path,
     name: TopicPartition,
@@ -52,7 +52,7 @@ def remote_only(
 def placeholder_segment(directory: Path, base: int, context: LogContext) -> Segment:
     """Return an empty active segment that has no files."""
     empty = Segment(directory, base, context.fds)
-    empty.builder, empty.aborted, empty.checked = IndexBuilder(base), AbortedEntries(), True
+    empty.builder, empty.aborted, empty.checked = IndexBuilder(base), AbortedTransactions(), True
     return empty
 
 
@@ -60,6 +60,8 @@ def placeholder_state(
     context: LogContext, directory: Path, name: TopicPartition, topic_id: Uuid, base: int = 0
 ) -> LoadedLog:
     """Return the state of an empty log without files, whose only segment starts at *base*."""
-    segments = Segments([placeholder_segment(directory, base, context)])
-    epochs, snapshots = Lineage(directory, context.disk, []), Snapshots(directory, context.disk, ())
-    return LoadedLog(segments, Producers(), epochs, snapshots, 0, 0, 0, context.set_aside.txn_listed(name, topic_id))
+    segments = SegmentList([placeholder_segment(directory, base, context)])
+    epochs, snapshots = LeaderEpochCache(directory, context.disk, []), ProducerSnapshots(directory, context.disk, ())
+    return LoadedLog(
+        segments, ProducerStateManager(), epochs, snapshots, 0, 0, 0, context.set_aside.txn_listed(name, topic_id)
+    )

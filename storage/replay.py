@@ -2,12 +2,14 @@
 
 from tierd.base.errors import CorruptFile
 from tierd.storage.batch import BatchHeader, parse_control
-from tierd.storage.producers import CompletedTxn, Producers
+from tierd.storage.producers import CompletedTxn, ProducerStateManager
 from tierd.storage.records import iter_records
 from tierd.storage.txnindex import AbortedEntry
 
 
-def take_in(producers: Producers, header: BatchHeader, batch: bytes | memoryview, seen_ms: int) -> CompletedTxn | None:
+def apply_batch(
+    producers: ProducerStateManager, header: BatchHeader, batch: bytes | memoryview, seen_ms: int
+) -> CompletedTxn | None:
     """Apply a stored batch to *producers*, and return the transaction that it ends, if any. *batch* is read only for
     control batches. One with a valid CRC but an undecodable record is ignored."""
     if not header.has_producer:

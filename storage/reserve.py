@@ -15,7 +15,7 @@ _HYSTERESIS_DIVISOR = 8
 """Hysteresis: low space ends only when free space is 1/8 above the limit."""
 
 
-def is_scarce(free_bytes: int, limit_bytes: int | None, *, before: bool) -> bool:
+def is_low_on_space(free_bytes: int, limit_bytes: int | None, *, before: bool) -> bool:
     """Return whether free space is below the limit. *before* is the result of the previous check."""
     if not limit_bytes:
         return False

@@ -7,11 +7,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
-from tierd.base.spans import runs
+from tierd.base.spans import merge_spans
 from tierd.storage.view import PartitionView, SegmentView
 
 
-class Rule(StrEnum):
+class RetentionRule(StrEnum):
     """The reason for removing a segment."""
 
     TIME = "retention.ms"
@@ -26,34 +26,34 @@ class Rule(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Going:
+class SegmentRemoval:
     segment: SegmentView
-    rule: Rule
+    rule: RetentionRule
     at_ms: int
     """The wall clock time of the removal, or the current time if it is already due."""
 
 
 @dataclass(frozen=True, slots=True)
-class Staying:
+class RetainedSegment:
     """The oldest local segment that is retained, and with it all later ones."""
 
     segment: SegmentView
     due_ms: int | None
     """When it expires, or None if no configured limit applies to the log in its current state."""
-    rule: Rule | None
+    rule: RetentionRule | None
     """The limit that determines `due_ms`."""
     copied: bool
     """Whether it has been uploaded. If not, it is not evicted even when it is due."""
 
 
-def total_going(
+def plan_total_retention(
     view: PartitionView,
     remote: Iterable[SegmentView],
     *,
     now_ms: int,
     until_ms: int | None = None,
     below: int | None = None,
-) -> list[Going]:
+) -> list[SegmentRemoval]:
     """Return the oldest segments of either tier that total retention deletes by *until_ms* (default: now).
 
     Each byte counts once, even if both tiers have it. A segment is deleted by size only if at least `retention.bytes`
@@ -67,19 +67,21 @@ def total_going(
     until_ms = now_ms if until_ms is None else until_ms
     segments = list(_merge_tiers(view, remote))
     total_bytes = sum(segment.size_bytes for segment in segments) + view.active_bytes
-    removals: list[Going] = []
+    removals: list[SegmentRemoval] = []
     at_ms = now_ms
     for segment in segments:
         limit = _total_limit(view, segment, total_bytes, now_ms)
         if segment.next_base > below or limit is None or limit[0] > until_ms:
             break
         at_ms = max(at_ms, limit[0])
-        removals.append(Going(segment, limit[1], at_ms))
+        removals.append(SegmentRemoval(segment, limit[1], at_ms))
         total_bytes -= segment.size_bytes
     return removals
 
 
-def may_let_go(view: PartitionView, oldest: SegmentView | None, remote_bytes: int, *, now_ms: int) -> bool:
+def may_have_expired_segments(
+    view: PartitionView, oldest: SegmentView | None, remote_bytes: int, *, now_ms: int
+) -> bool:
     """Return False if the oldest segment shows that `plan_total_retention` deletes nothing now. This is cheap.
 
     *oldest* is the first remote segment that ends above the log start offset. *remote_bytes* may be an overestimate.
@@ -117,13 +119,15 @@ def _order(segment: SegmentView) -> tuple[int, int]:
     return segment.base, -segment.next_base
 
 
-def _total_limit(view: PartitionView, segment: SegmentView, total_bytes: int, now_ms: int) -> tuple[int, Rule] | None:
+def _total_limit(
+    view: PartitionView, segment: SegmentView, total_bytes: int, now_ms: int
+) -> tuple[int, RetentionRule] | None:
     keep_ms, keep_bytes = view.settings.retention_ms, view.settings.retention_bytes
     limits = []
     if keep_ms is not None:  # a limit that reaches back before 1970 keeps everything
-        limits.append((max(0, segment.age_anchor_ms) + keep_ms + 1, Rule.TIME))
+        limits.append((max(0, segment.age_anchor_ms) + keep_ms + 1, RetentionRule.TIME))
     if keep_bytes is not None and total_bytes - segment.size_bytes >= keep_bytes:
-        limits.append((now_ms, Rule.SIZE))
+        limits.append((now_ms, RetentionRule.SIZE))
     return min(limits, key=lambda limit: limit[0], default=None)
 
 
@@ -138,7 +142,7 @@ def _merge_tiers(view: PartitionView, remote: Iterable[SegmentView]) -> Iterator
             end = segment.next_base
 
 
-def local_going(
+def plan_local_retention(
     view: PartitionView,
     committed: Iterable[tuple[int, int]],
     *,
@@ -146,18 +150,18 @@ def local_going(
     until_ms: int | None = None,
     everything: bool = False,
     given_up: int = 0,
-    leaving: Sequence[Going] = (),
-) -> tuple[list[Going], Staying | None]:
+    leaving: Sequence[SegmentRemoval] = (),
+) -> tuple[list[SegmentRemoval], RetainedSegment | None]:
     """Return the oldest closed segments to remove from disk by *until_ms* (default: now), and the first to keep.
 
     A segment is removed if local retention has expired it (always, with *everything*), if it ends at or below
     *given_up*, or if total retention deletes it (*leaving*). Except in the last case, its offsets above the log start
     offset must be inside one contiguous run of *committed* remote ranges, so that eviction never creates a gap.
     """
-    covered = runs(committed)
+    covered = merge_spans(committed)
     until_ms = now_ms if until_ms is None else until_ms
     local_bytes = sum(segment.size_bytes for segment in view.closed) + view.active_bytes
-    removals: list[Going] = []
+    removals: list[SegmentRemoval] = []
     at_ms, deletions = now_ms, iter(leaving)
     deletion = next(deletions, None)
     for segment in view.closed:
@@ -166,30 +170,30 @@ def local_going(
         limits = list(_local_limits(view, segment, local_bytes, now_ms))
         copied = _is_copied(view, segment, covered)
         if everything or segment.next_base <= given_up:
-            limits.append((now_ms, Rule.ASKED if everything else Rule.THIN))
+            limits.append((now_ms, RetentionRule.ASKED if everything else RetentionRule.THIN))
         allowed = limits if copied else []
         if deletion is not None:
             allowed = [(deletion.at_ms, deletion.rule), *allowed]
         due = min(allowed, key=_due_ms, default=None)
         if due is None or due[0] > until_ms:
             limit = min([*limits, *allowed], key=_due_ms, default=None)
-            return removals, Staying(segment, limit and limit[0], limit and limit[1], copied)
+            return removals, RetainedSegment(segment, limit and limit[0], limit and limit[1], copied)
         at_ms = max(at_ms, due[0])
-        removals.append(Going(segment, due[1], at_ms))
+        removals.append(SegmentRemoval(segment, due[1], at_ms))
         local_bytes -= segment.size_bytes
     return removals, None
 
 
 def _local_limits(
     view: PartitionView, segment: SegmentView, local_bytes: int, now_ms: int
-) -> Iterator[tuple[int, Rule]]:
+) -> Iterator[tuple[int, RetentionRule]]:
     keep_ms, keep_bytes = view.settings.local_retention_ms, view.settings.local_retention_bytes
     if segment.next_base <= view.log_start:
-        yield now_ms, Rule.LOG_START
+        yield now_ms, RetentionRule.LOG_START
     if keep_ms is not None:
-        yield segment.age_anchor_ms + keep_ms + 1, Rule.LOCAL_TIME
+        yield segment.age_anchor_ms + keep_ms + 1, RetentionRule.LOCAL_TIME
     if keep_bytes is not None and local_bytes - keep_bytes - segment.size_bytes >= 0:
-        yield now_ms, Rule.LOCAL_SIZE
+        yield now_ms, RetentionRule.LOCAL_SIZE
 
 
 def _is_copied(view: PartitionView, segment: SegmentView, covered: Sequence[tuple[int, int]]) -> bool:
@@ -198,5 +202,5 @@ def _is_copied(view: PartitionView, segment: SegmentView, covered: Sequence[tupl
     return first >= segment.next_base or any(start <= first and segment.next_base <= stop for start, stop in covered)
 
 
-def _due_ms(limit: tuple[int, Rule]) -> int:
+def _due_ms(limit: tuple[int, RetentionRule]) -> int:
     return limit[0]

@@ -8,10 +8,10 @@ from tierd.storage.fdcache import FdCache
 from tierd.storage.header import NO_TIMESTAMP
 from tierd.storage.index import MAX_RELATIVE
 from tierd.storage.indexcache import IndexCache
-from tierd.storage.producers import Producers
+from tierd.storage.producers import ProducerStateManager
 from tierd.storage.segment import Segment, remove_files
-from tierd.storage.segments import Segments
-from tierd.storage.snapshots import Snapshots
+from tierd.storage.segments import SegmentList
+from tierd.storage.snapshots import ProducerSnapshots
 
 
 def must_roll(active: Segment, header: BatchHeader, offset: int, settings: TopicSettings) -> bool:
@@ -48,13 +48,13 @@ def new_segment(active: Segment, base: int, fds: FdCache, disk: Disk, settings: 
 
 
 def roll_segments(
-    segments: Segments,
+    segments: SegmentList,
     base: int,
     fds: FdCache,
     disk: Disk,
     indexes: IndexCache,
-    snapshots: Snapshots,
-    producers: Producers,
+    snapshots: ProducerSnapshots,
+    producers: ProducerStateManager,
     settings: TopicSettings,
 ) -> None:
     """Start a new segment at *base*. Its files and the producer snapshot are written first, so that the old segment

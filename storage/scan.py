@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from typing_extensions import Buffer
 
 from tierd.base.errors import CorruptFile
-from tierd.storage.batch_check import BatchCheck
+from tierd.storage.batch_check import IncrementalBatchCheck
 from tierd.storage.errors import UnknownFormat
 from tierd.storage.header import (
     HEADER_BYTES,
@@ -111,7 +111,7 @@ class SegmentScan:
             if not check_crc(self._window, at, size_bytes):
                 return None
             return resolve_wrapper(self._window[at:], header, self.next_offset) if header.is_wrapper else header
-        check = BatchCheck(header)
+        check = IncrementalBatchCheck(header)
         while check.missing_bytes:
             self._fill(position, 1)
             position += check.feed(self._window[position - self._window_at :])

@@ -9,11 +9,11 @@ from pathlib import Path
 
 from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile
-from tierd.storage.aborted import AbortedEntries
+from tierd.storage.aborted import AbortedTransactions
 from tierd.storage.fdcache import FdCache
 from tierd.storage.header import HEADER_BYTES, BatchHeader, parse_header
 from tierd.storage.index import ENTRY_BYTES as OFFSET_ENTRY_BYTES
-from tierd.storage.indexing import NO_TIMESTAMP, IndexBuilder, room_bytes
+from tierd.storage.indexing import NO_TIMESTAMP, IndexBuilder, preallocated_index_bytes
 from tierd.storage.names import Suffix, segment_file
 from tierd.storage.sparse import OffsetEntries, TimeEntries
 from tierd.storage.timeindex import ENTRY_BYTES as TIME_ENTRY_BYTES
@@ -64,7 +64,7 @@ class Segment:
         """Whether it was written, recovered or validated (`lazy_validation`) since startup."""
         self.hollow = False
         """Whether it appears to have lost all its batches, so that its predecessor must be validated first."""
-        self.loaded: Indexes | None = None
+        self.loaded: SegmentIndexes | None = None
         """The indexes of a closed segment while the IndexCache holds them."""
         self.largest: tuple[int, int] | None = None
         """The cached result of `largest_timestamp` for a closed segment."""
@@ -76,7 +76,7 @@ class Segment:
         """The cached view of a closed segment."""
         self.has_txn_index = False
         """Whether it contains an abort marker."""
-        self.aborted: AbortedEntries | None = None
+        self.aborted: AbortedTransactions | None = None
         """The aborted transactions of the active segment. The IndexCache holds those of closed segments."""
         self._txn_written = 0
 
@@ -115,8 +115,8 @@ class Segment:
         """Create the files of a new active segment. The caller must fsync the directory. Raises DiskFull."""
         for suffix, size_bytes in (
             (Suffix.LOG, preallocate_bytes or 0),
-            (Suffix.INDEX, room_bytes(index_bytes, OFFSET_ENTRY_BYTES)),
-            (Suffix.TIME_INDEX, room_bytes(index_bytes, TIME_ENTRY_BYTES)),
+            (Suffix.INDEX, preallocated_index_bytes(index_bytes, OFFSET_ENTRY_BYTES)),
+            (Suffix.TIME_INDEX, preallocated_index_bytes(index_bytes, TIME_ENTRY_BYTES)),
         ):
             file = disk.open(self.path(suffix), create=True)
             try:
@@ -124,7 +124,7 @@ class Segment:
             finally:
                 file.close()
         self.hidden_ms = NO_TIMESTAMP
-        self.activate(disk, IndexBuilder(self.base), AbortedEntries())
+        self.activate(disk, IndexBuilder(self.base), AbortedTransactions())
 
     def extend_indexes(self, disk: Disk, index_bytes: int) -> None:
         """Preallocate the trimmed index files of a segment that becomes active again."""
@@ -132,11 +132,11 @@ class Segment:
             path = self.path(suffix)
             file = disk.open(path)
             try:
-                file.truncate(max(path.stat().st_size, room_bytes(index_bytes, entry_bytes)))
+                file.truncate(max(path.stat().st_size, preallocated_index_bytes(index_bytes, entry_bytes)))
             finally:
                 file.close()
 
-    def activate(self, disk: Disk, builder: IndexBuilder, aborted: AbortedEntries) -> None:
+    def activate(self, disk: Disk, builder: IndexBuilder, aborted: AbortedTransactions) -> None:
         """Make this the active segment. *aborted* is the content of its `.txnindex`. It is loaded up front, because a
         read that failed after a write would leave the state inconsistent with the file."""
         self.aborted, self._txn_written = aborted, len(aborted)
@@ -218,7 +218,7 @@ class Segment:
         assert self.builder is not None
         pair = (self.builder.max_timestamp_ms, self.builder.max_offset)
         self.largest = pair if pair[0] > NO_TIMESTAMP else None
-        self.loaded = Indexes(self.builder.offsets, self.builder.times)
+        self.loaded = SegmentIndexes(self.builder.offsets, self.builder.times)
         self.builder = None
         self.aborted = None
         self.handle.writable_by = None
@@ -231,7 +231,7 @@ class Segment:
             pair = (self.builder.max_timestamp_ms, self.builder.max_offset)
             return pair if pair[0] > NO_TIMESTAMP else None
         if self.largest is None and self.size_bytes:
-            last = TimeIndex(tail_of(self.path(Suffix.TIME_INDEX), TIME_ENTRY_BYTES), self.base).last
+            last = TimeIndex(read_index_tail(self.path(Suffix.TIME_INDEX), TIME_ENTRY_BYTES), self.base).last
             # otherwise the entry is corrupt
             if last is not None and last.timestamp_ms >= 0 and last.offset >= self.base:
                 self.largest = (last.timestamp_ms, last.offset)
@@ -239,12 +239,12 @@ class Segment:
 
     def set_aborted(self, entries: list[AbortedEntry]) -> None:
         """Replace the aborted transactions with those found by recovery. `write_indexes` stores them."""
-        self.aborted = AbortedEntries(entries)
+        self.aborted = AbortedTransactions(entries)
         self._txn_written = 0
         self.has_txn_index = bool(entries)
 
 
-class Indexes:
+class SegmentIndexes:
     """The offset index and time index of a segment in memory."""
 
     __slots__ = ("offsets", "times")
@@ -259,7 +259,7 @@ class Indexes:
         return 256 + self.offsets.size_bytes + 16 * len(self.times)
 
 
-def read_indexes(segment: Segment, next_base: int | None) -> Indexes:
+def read_indexes(segment: Segment, next_base: int | None) -> SegmentIndexes:
     """Read both index files and check their consistency. Raise CorruptFile if one is invalid or missing."""
     raw = {}
     for suffix in (Suffix.INDEX, Suffix.TIME_INDEX):
@@ -275,19 +275,19 @@ def read_indexes(segment: Segment, next_base: int | None) -> Indexes:
         raise CorruptFile(
             str(segment.path(Suffix.TIME_INDEX)), 0, "the time index is empty, but the segment has timestamps"
         )
-    return Indexes(offsets, times)
+    return SegmentIndexes(offsets, times)
 
 
-def read_aborted(segment: Segment, next_base: int | None) -> AbortedEntries:
+def read_aborted(segment: Segment, next_base: int | None) -> AbortedTransactions:
     """Read the segment's `.txnindex`, if it has one. Raises CorruptFile, OSError."""
     if not segment.has_txn_index:
-        return AbortedEntries()
+        return AbortedTransactions()
     path = segment.path(Suffix.TXN_INDEX)
     try:
         raw = path.read_bytes()
     except FileNotFoundError as error:
         raise CorruptFile(str(path), 0, "the file is missing") from error
-    return AbortedEntries.from_bytes(raw, segment.base, str(path), next_base)
+    return AbortedTransactions.from_bytes(raw, segment.base, str(path), next_base)
 
 
 def _has_timestamp(segment: Segment) -> bool:
@@ -301,11 +301,11 @@ def is_sealed(segment: Segment) -> bool:
     path = segment.path(Suffix.TIME_INDEX)
     if not path.exists():
         return True
-    last = tail_of(path, TIME_ENTRY_BYTES)
+    last = read_index_tail(path, TIME_ENTRY_BYTES)
     return any(last[-TIME_ENTRY_BYTES:]) if last else not (segment.size_bytes and _has_timestamp(segment))
 
 
-def tail_of(path: Path, entry_bytes: int) -> bytes:
+def read_index_tail(path: Path, entry_bytes: int) -> bytes:
     """Return the last entry of an index file, or the whole file if it is still preallocated. Raises OSError."""
     with path.open("rb", buffering=0) as file:
         size = os.fstat(file.fileno()).st_size

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from tierd.storage.segment import Segment
 
 
-class Segments:
+class SegmentList:
     """Never empty; the last segment is the active one. Each segment ends at the base offset of the next."""
 
     def __init__(self, segments: list[Segment]) -> None:

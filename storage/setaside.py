@@ -6,19 +6,19 @@ import os
 import threading
 from pathlib import Path
 
-from tierd.base.disk import Disk, publish
+from tierd.base.disk import Disk, write_atomically
 from tierd.base.ids import TopicPartition, Uuid
-from tierd.storage.folders import make_folder
+from tierd.storage.folders import make_directory
 from tierd.storage.gaps import GapFile
 from tierd.storage.names import partition_directory
-from tierd.storage.txn_listed import TxnListed
+from tierd.storage.txn_listed import TxnIndexInventory
 
-TXN_LISTED = "txnindexes"
+TXN_INVENTORY_DIRECTORY = "txnindexes"
 """The name of the inventory directory, a sibling of the quarantine directory."""
 _CHUNK_BYTES = 1024 * 1024
 
 
-class SetAside:
+class Quarantine:
     """Has one subdirectory of *root* per partition. File names show the origin of the bytes. Thread-safe."""
 
     def __init__(self, root: Path, disk: Disk) -> None:
@@ -61,7 +61,7 @@ class SetAside:
         """Durably store *raw* under *name*, with a number appended if the name is taken."""
         folder = self._folder(tp)
         target = _unused_path(folder, name)
-        publish(self._disk, target, raw)
+        write_atomically(self._disk, target, raw)
         self._count()
         return target
 
@@ -69,10 +69,10 @@ class SetAside:
         """Return the file that records the partition's lost offsets."""
         return GapFile(self._root, self._disk, tp, topic_id)
 
-    def txn_listed(self, tp: TopicPartition, topic_id: Uuid) -> TxnListed:
+    def txn_listed(self, tp: TopicPartition, topic_id: Uuid) -> TxnIndexInventory:
         """Return the inventory of the partition's transaction indexes."""
-        folder = self._root.parent / TXN_LISTED / partition_directory(tp)
-        return TxnListed(folder / f"{topic_id}.json", self._disk)
+        folder = self._root.parent / TXN_INVENTORY_DIRECTORY / partition_directory(tp)
+        return TxnIndexInventory(folder / f"{topic_id}.json", self._disk)
 
     def _copy(self, tp: TopicPartition, name: str, fd: int, position: int, stop: int) -> Path:
         folder = self._folder(tp)
@@ -96,7 +96,7 @@ class SetAside:
 
     def _folder(self, tp: TopicPartition) -> Path:
         folder = self._root / partition_directory(tp)
-        make_folder(self._disk, folder)
+        make_directory(self._disk, folder)
         return folder
 
 

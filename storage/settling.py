@@ -15,15 +15,15 @@ from tierd.base.errors import CorruptFile
 from tierd.base.ids import TopicPartition
 from tierd.storage.context import LogContext
 from tierd.storage.errors import UnknownFormat
-from tierd.storage.gaps import Gap, Gaps
+from tierd.storage.gaps import Gap, GapTracker
 from tierd.storage.index import ENTRY_BYTES as OFFSET_ENTRY_BYTES
 from tierd.storage.index import OffsetIndex
-from tierd.storage.log_read import heads, is_latest
+from tierd.storage.log_read import is_last_time_entry_valid, iter_batch_positions
 from tierd.storage.names import Suffix
-from tierd.storage.recovery import Cut, cut_off
-from tierd.storage.remaking import RemadeIndexes
-from tierd.storage.segment import Segment, tail_of
-from tierd.storage.segments import Segments
+from tierd.storage.recovery import Truncation, truncate_segment
+from tierd.storage.remaking import RebuiltIndexes
+from tierd.storage.segment import Segment, read_index_tail
+from tierd.storage.segments import SegmentList
 from tierd.storage.sparse import OffsetEntries
 from tierd.storage.timeindex import ENTRY_BYTES as TIME_ENTRY_BYTES
 from tierd.storage.timeindex import TimeIndex
@@ -39,7 +39,7 @@ _INDEXES = (
 _MAX_UNINDEXED_BYTES = 4 * 1024 * 1024
 """An index whose last entry is further than this from the end of the segment is rebuilt."""
 
-Told = Callable[[Cut | None, Gap | None], None]
+OnRepaired = Callable[[Truncation | None, Gap | None], None]
 """Called with the truncation and the lost offsets when a segment's repair is complete."""
 
 
@@ -53,7 +53,9 @@ class _ValidEnd:
     """Why the segment is incomplete or corrupt; empty if it is intact."""
 
 
-def settle(context: LogContext, name: TopicPartition, segments: Segments, gaps: Gaps, at: int, told: Told) -> bool:
+def validate_closed_segment(
+    context: LogContext, name: TopicPartition, segments: SegmentList, gaps: GapTracker, at: int, told: OnRepaired
+) -> bool:
     """Validate the closed segment with index *at*. Return True if it is intact, and False if it was repaired.
 
     Lost offsets are recorded first. Then a torn or overlapping tail is truncated, and later segments contained in this
@@ -67,7 +69,7 @@ def settle(context: LogContext, name: TopicPartition, segments: Segments, gaps: 
     return all(_validate(context, name, segments, gaps, number, told) for number in range(first, at + 1))
 
 
-def _has_lost_all_batches(context: LogContext, segments: Segments, at: int) -> bool:
+def _has_lost_all_batches(context: LogContext, segments: SegmentList, at: int) -> bool:
     """Return whether the segment has lost all its batches. Cached, because a long run of them is checked often."""
     segment = segments[at]
     if not segment.hollow:
@@ -76,7 +78,7 @@ def _has_lost_all_batches(context: LogContext, segments: Segments, at: int) -> b
     return segment.hollow
 
 
-def _inspect(context: LogContext, segments: Segments, at: int) -> "_ValidEnd":
+def _inspect(context: LogContext, segments: SegmentList, at: int) -> "_ValidEnd":
     segment, stop = segments[at], segments.next_base(at)
     assert stop is not None
     context.repairs.check(segment)
@@ -88,7 +90,7 @@ def _inspect(context: LogContext, segments: Segments, at: int) -> "_ValidEnd":
 
 
 def _validate(
-    context: LogContext, name: TopicPartition, segments: Segments, gaps: Gaps, at: int, on_repaired: Told
+    context: LogContext, name: TopicPartition, segments: SegmentList, gaps: GapTracker, at: int, on_repaired: OnRepaired
 ) -> bool:
     """Validate one segment whose predecessor needs no further validation."""
     segment, ending = segments[at], _inspect(context, segments, at)
@@ -124,7 +126,7 @@ def _is_time_index_valid(context: LogContext, segment: Segment) -> bool:
         return True
     fd = segment.handle.acquire()
     try:
-        return is_latest(segment, fd, indexes.offsets, indexes.times.last)
+        return is_last_time_entry_valid(segment, fd, indexes.offsets, indexes.times.last)
     finally:
         segment.handle.release()
 
@@ -134,7 +136,7 @@ def _last_indexed_offset(segment: Segment) -> int:
     offset = segment.base - 1
     for suffix, view, entry_bytes in _INDEXES:
         try:
-            last = view(tail_of(segment.path(suffix), entry_bytes), segment.base).last
+            last = view(read_index_tail(segment.path(suffix), entry_bytes), segment.base).last
         except FileNotFoundError:
             continue
         offset = offset if last is None else max(offset, last.offset)
@@ -148,7 +150,9 @@ def _ending(context: LogContext, segment: Segment, stop: int) -> _ValidEnd:
     try:
         size = min(os.fstat(fd).st_size, segment.size_bytes)
         try:
-            _, first, _, _ = next(heads(fd, 0, size, segment.where, segment.base), (0, segment.base, 0, 0))
+            _, first, _, _ = next(
+                iter_batch_positions(fd, 0, size, segment.where, segment.base), (0, segment.base, 0, 0)
+            )
         except UnknownFormat:
             raise
         except CorruptFile as error:
@@ -171,7 +175,7 @@ def _walk(segment: Segment, fd: int, size: int, entries: OffsetEntries) -> _Vali
     expected = entries.relatives[-1] + entries.base if len(entries) else None
     end = segment.base
     try:
-        for at, base, last, batch_bytes in heads(fd, begin, size, segment.where, segment.base):
+        for at, base, last, batch_bytes in iter_batch_positions(fd, begin, size, segment.where, segment.base):
             if expected is not None and last != expected:
                 raise CorruptFile(segment.where, at, f"the index expects last offset {expected}, found {last}")
             if base < end:
@@ -193,7 +197,7 @@ def _ending_below(context: LogContext, segment: Segment, stop: int) -> _ValidEnd
     end = segment.base
     fd = segment.handle.acquire()
     try:
-        for at, _, last, _ in heads(fd, position, segment.size_bytes, segment.where):
+        for at, _, last, _ in iter_batch_positions(fd, position, segment.size_bytes, segment.where):
             position = at
             if last >= stop:
                 break
@@ -203,7 +207,7 @@ def _ending_below(context: LogContext, segment: Segment, stop: int) -> _ValidEnd
     return _ValidEnd(position, end, f"offset {stop} belongs to the next segment")
 
 
-def _contained(segments: Segments, at: int, end: int) -> int:
+def _contained(segments: SegmentList, at: int, end: int) -> int:
     """Return how many segments after index *at* end at or below *end*, and so are contained in that segment."""
     count = 0
     while (next_end := segments.next_base(at + count + 1)) is not None and next_end <= end:
@@ -211,7 +215,7 @@ def _contained(segments: Segments, at: int, end: int) -> int:
     return count
 
 
-def _remove_next(context: LogContext, name: TopicPartition, segments: Segments, at: int) -> Segment:
+def _remove_next(context: LogContext, name: TopicPartition, segments: SegmentList, at: int) -> Segment:
     """Remove the segment after index *at*, which duplicates part of it, from the list."""
     duplicate = segments.remove(at + 1)
     log.warning(
@@ -235,8 +239,8 @@ class _SegmentRepair:
         ending: _ValidEnd,
         lost: Gap | None,
         covered: Sequence[Segment],
-        gaps: Gaps,
-        on_repaired: Told,
+        gaps: GapTracker,
+        on_repaired: OnRepaired,
     ) -> None:
         self._context = context
         self._name = name
@@ -268,10 +272,10 @@ class _SegmentRepair:
             raise
         return partial(self._apply, rebuilt, cut)
 
-    def _truncate(self) -> Cut | None:
+    def _truncate(self) -> Truncation | None:
         ending, context = self._ending, self._context
         position, end, reason = ending.position, ending.next_offset, ending.reason
-        cut = cut_off(
+        cut = truncate_segment(
             context.set_aside, context.disk, self._name, self._segment, position, end, reason, inode=self._inode
         )
         fields = {"partition": str(self._name), "base": self._segment.base, "position": position}
@@ -280,7 +284,7 @@ class _SegmentRepair:
         )
         return cut
 
-    def _apply(self, rebuilt: RemadeIndexes | None, cut: Cut | None) -> None:
+    def _apply(self, rebuilt: RebuiltIndexes | None, cut: Truncation | None) -> None:
         segment = self._segment
         if segment.gone or segment.directory != self._directory:
             if rebuilt is not None:

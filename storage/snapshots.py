@@ -7,12 +7,12 @@ from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import TopicPartition
 from tierd.storage.names import snapshot_file
-from tierd.storage.producers import Producers
-from tierd.storage.setaside import SetAside
+from tierd.storage.producers import ProducerStateManager
+from tierd.storage.setaside import Quarantine
 from tierd.storage.snapshot import encode_snapshot, parse_snapshot
 
 
-class Snapshots:
+class ProducerSnapshots:
     """`<offset>.snapshot` holds the producer state of all batches below that offset. Event loop thread only."""
 
     def __init__(self, directory: Path, disk: Disk, offsets: Iterable[int]) -> None:
@@ -31,29 +31,29 @@ class Snapshots:
         return self._directory / snapshot_file(offset)
 
     def newest(
-        self, limit: int, seen_ms: int, name: TopicPartition, set_aside: SetAside
-    ) -> tuple[int, Producers] | None:
+        self, limit: int, seen_ms: int, name: TopicPartition, set_aside: Quarantine
+    ) -> tuple[int, ProducerStateManager] | None:
         """Return the offset and state of the newest valid snapshot at or below *limit*. Quarantine corrupt ones."""
         for offset in sorted((o for o in self._offsets if o <= limit), reverse=True):
             path = self.path(offset)
             try:
-                return offset, Producers.from_entries(parse_snapshot(path.read_bytes(), str(path)), seen_ms)
+                return offset, ProducerStateManager.from_entries(parse_snapshot(path.read_bytes(), str(path)), seen_ms)
             except CorruptFile:
                 set_aside.move(name, path)
                 self._offsets.discard(offset)
         return None
 
-    def at(self, offset: int, seen_ms: int) -> Producers | None:
+    def at(self, offset: int, seen_ms: int) -> ProducerStateManager | None:
         """Return the state in the snapshot at exactly *offset*, or None if it is missing or corrupt."""
         if offset not in self._offsets:
             return None
         path = self.path(offset)
         try:
-            return Producers.from_entries(parse_snapshot(path.read_bytes(), str(path)), seen_ms)
+            return ProducerStateManager.from_entries(parse_snapshot(path.read_bytes(), str(path)), seen_ms)
         except CorruptFile:
             return None
 
-    def write(self, offset: int, producers: Producers) -> None:
+    def write(self, offset: int, producers: ProducerStateManager) -> None:
         """Write a snapshot without fsync. A torn one fails its CRC, and the segment's flush makes it durable."""
         self._disk.write_new(self.path(offset), encode_snapshot(producers.entries()))
         self._offsets.add(offset)

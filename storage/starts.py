@@ -6,13 +6,13 @@ from dataclasses import dataclass
 from tierd.base.ids import TopicPartition
 from tierd.storage.log import Log
 from tierd.storage.names import LOG_START_CHECKPOINT
-from tierd.storage.offset_files import OffsetFiles, PreparedFile
+from tierd.storage.offset_files import OffsetCheckpoints, PreparedCheckpoint
 
 
-class LogStarts:
+class LogStartCheckpoint:
     """Makes log start offsets durable before any segment below them is deleted. Event loop thread only."""
 
-    def __init__(self, files: OffsetFiles, logs: Mapping[TopicPartition, Log]) -> None:
+    def __init__(self, files: OffsetCheckpoints, logs: Mapping[TopicPartition, Log]) -> None:
         self._files = files
         self._logs = logs
         self._durable: dict[TopicPartition, int] = {}
@@ -50,13 +50,13 @@ class LogStarts:
         self._prepare(rows).write()
         self.know(rows)
 
-    def move(self, targets: Mapping[TopicPartition, int]) -> "StartMove":
+    def move(self, targets: Mapping[TopicPartition, int]) -> "LogStartUpdate":
         """Start checkpointing *targets*, which must not be below the current offsets. One update at a time."""
         assert not self._moving
         self._moving = dict(targets)
-        return StartMove(self, dict(targets), self._prepare(self.rows()))
+        return LogStartUpdate(self, dict(targets), self._prepare(self.rows()))
 
-    def _prepare(self, rows: Mapping[TopicPartition, int]) -> PreparedFile:
+    def _prepare(self, rows: Mapping[TopicPartition, int]) -> PreparedCheckpoint:
         return self._files.prepare(LOG_START_CHECKPOINT, {**self.kept, **rows})
 
     def moved(self, targets: Mapping[TopicPartition, int], *, durable: bool) -> None:
@@ -68,12 +68,12 @@ class LogStarts:
 
 
 @dataclass(frozen=True, slots=True)
-class StartMove:
+class LogStartUpdate:
     """A pending checkpoint write. Call `run` in any thread, then `ended` on the event loop, even after an error."""
 
-    starts: LogStarts
+    starts: LogStartCheckpoint
     targets: Mapping[TopicPartition, int]
-    file: PreparedFile
+    file: PreparedCheckpoint
 
     def run(self) -> None:
         """Durably write the checkpoint. Raises DiskFull, OSError."""

@@ -35,7 +35,7 @@ def encode_rows(rows: Iterable[str]) -> bytes:
     return "".join(f"{line}\n" for line in (_VERSION, str(len(lines)), *lines)).encode()
 
 
-def number(word: str, position: int, where: str) -> int:
+def parse_number(word: str, position: int, where: str) -> int:
     """Parse a non-negative decimal int64. Raises CorruptFile."""
     if not word.isascii() or not word.isdigit() or len(word) > 19 or int(word) >= 2**63:
         raise CorruptFile(where, position, f"{word[:40]!r} is not a number")

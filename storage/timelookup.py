@@ -13,32 +13,32 @@ from typing import TypeVar
 
 from tierd.base.errors import CorruptFile
 from tierd.storage.header import HEADER_BYTES, BatchHeader, parse_header
-from tierd.storage.hidden_timestamps import Check, SegmentTimes, max_timestamp_of, plan_checks
+from tierd.storage.hidden_timestamps import SegmentTimes, TimestampCheck, max_timestamp_of, plan_checks
 from tierd.storage.indexcache import IndexCache
 from tierd.storage.indexing import NO_TIMESTAMP
-from tierd.storage.log_read import LogReader, heads
+from tierd.storage.log_read import LogReader, iter_batch_positions
 from tierd.storage.records import iter_records
 from tierd.storage.scan import read_header
 from tierd.storage.segment import Segment
-from tierd.storage.segments import Segments
+from tierd.storage.segments import SegmentList
 
 Result = TypeVar("Result")
-Found = tuple[int, int]
+OffsetAndTimestamp = tuple[int, int]
 Batches = Iterator[tuple[BatchHeader, Callable[[], bytes]]]
 """Each header with a function that reads the batch."""
 
 
 @dataclass(frozen=True, slots=True)
-class Scan:
+class TimestampScan:
     """A range of a `.log` to search. It owns a file descriptor, so close it even if it was never run."""
 
     fd: int
     begin: int
     end: int
     where: str
-    look: Callable[[Batches], Found | None]
+    look: Callable[[Batches], OffsetAndTimestamp | None]
 
-    def run(self) -> Found | None:
+    def run(self) -> OffsetAndTimestamp | None:
         """Safe in any thread. Raises CorruptFile, OSError."""
         return self.look(self._batches())
 
@@ -46,24 +46,24 @@ class Scan:
         os.close(self.fd)
 
     def _batches(self) -> Batches:
-        for position, _, _, size in heads(self.fd, self.begin, self.end, self.where):
+        for position, _, _, size in iter_batch_positions(self.fd, self.begin, self.end, self.where):
             header = read_header(self.fd, position, self.where)
             yield header, partial(os.pread, self.fd, size, position)
 
 
-Search = Generator[Scan, Found | None, Result]
+Search = Generator[TimestampScan, OffsetAndTimestamp | None, Result]
 """Yields scans, is sent their results, and returns the answer. Event loop thread only. Raises CorruptFile, OSError."""
 
 
 class TimeLookup:
     """Builds timestamp searches over the segments of one log. Event loop thread only."""
 
-    def __init__(self, segments: Segments, indexes: IndexCache, reader: LogReader) -> None:
+    def __init__(self, segments: SegmentList, indexes: IndexCache, reader: LogReader) -> None:
         self._segments = segments
         self._indexes = indexes
         self._reader = reader
 
-    def first_at(self, timestamp_ms: int, start: int, stop: int) -> Search[Found | None]:
+    def first_at(self, timestamp_ms: int, start: int, stop: int) -> Search[OffsetAndTimestamp | None]:
         """Find the first record in [start, stop) with a timestamp >= *timestamp_ms*."""
         checks = plan_checks(self._times(start, stop), timestamp_ms)
         for segment in self._segments_in(start, stop):
@@ -80,9 +80,9 @@ class TimeLookup:
                 return found
         return None
 
-    def largest(self, start: int, stop: int) -> Search[Found | None]:
+    def largest(self, start: int, stop: int) -> Search[OffsetAndTimestamp | None]:
         """Find the earliest record in [start, stop) that has the largest timestamp of the local log."""
-        best: Found | None = None
+        best: OffsetAndTimestamp | None = None
         times = list(self._times(start, None))
         indexed_ms = max((entry.largest_timestamp_ms or 0 for entry in times), default=0)
         checks = plan_checks(times, indexed_ms + 1)
@@ -109,13 +109,15 @@ class TimeLookup:
             largest = segment.largest_timestamp()
             yield SegmentTimes(segment.base, segment.size_bytes, largest and largest[0], segment.append_ms)
 
-    def _find_hidden(self, segment: Segment, check: Check | None) -> Search[None]:
+    def _find_hidden(self, segment: Segment, check: TimestampCheck | None) -> Search[None]:
         """Set `segment.hidden_ms` if *check* calls for it. A corrupt batch ends the check, not the search."""
         if check is None or segment.hidden_ms is not None:
             return
-        if check is Check.IF_LAST and not (yield self._scan(segment, self._last_indexed(segment), _last_if_lacking)):
+        if check is TimestampCheck.IF_LAST and not (
+            yield self._scan(segment, self._last_indexed(segment), _last_if_lacking)
+        ):
             return
-        found = yield self._scan(segment, segment.base, partial(_largest_hidden, check is Check.IF_FIRST))
+        found = yield self._scan(segment, segment.base, partial(_largest_hidden, check is TimestampCheck.IF_FIRST))
         segment.hidden_ms = NO_TIMESTAMP if found is None else found[1]
 
     def _last_indexed(self, segment: Segment) -> int:
@@ -155,17 +157,19 @@ class TimeLookup:
         times = segment.builder.times if segment.builder is not None else self._indexes.of(segment).times
         return times.entry_at(timestamp_ms)
 
-    def _scan(self, segment: Segment, offset: int, search: Callable[[Batches], Found | None]) -> Scan:
+    def _scan(
+        self, segment: Segment, offset: int, search: Callable[[Batches], OffsetAndTimestamp | None]
+    ) -> TimestampScan:
         """Return a scan from the batch that contains *offset* to the end of the segment."""
         fd = segment.handle.acquire()
         try:
             begin = self._reader.locate(segment, fd, offset) if segment.size_bytes else 0
-            return Scan(os.dup(fd), begin, segment.size_bytes, segment.where, search)
+            return TimestampScan(os.dup(fd), begin, segment.size_bytes, segment.where, search)
         finally:
             segment.handle.release()
 
 
-def _first_at(timestamp_ms: int, start: int, stop: int, where: str, batches: Batches) -> Found | None:
+def _first_at(timestamp_ms: int, start: int, stop: int, where: str, batches: Batches) -> OffsetAndTimestamp | None:
     for header, read in batches:
         if header.base_offset >= stop:
             return None
@@ -177,9 +181,9 @@ def _first_at(timestamp_ms: int, start: int, stop: int, where: str, batches: Bat
     return None
 
 
-def _largest_from(start: int, where: str, batches: Batches) -> Found | None:
+def _largest_from(start: int, where: str, batches: Batches) -> OffsetAndTimestamp | None:
     """Return the largest timestamp at or after offset *start*, and the last offset of the first batch with it."""
-    best: Found | None = None
+    best: OffsetAndTimestamp | None = None
     for header, read in batches:
         if header.base_offset < start:
             records = iter_records(read(), header, where)
@@ -191,7 +195,7 @@ def _largest_from(start: int, where: str, batches: Batches) -> Found | None:
     return best
 
 
-def _last_if_lacking(batches: Batches) -> Found | None:
+def _last_if_lacking(batches: Batches) -> OffsetAndTimestamp | None:
     """The last offset of the last batch, if its header lacks the max timestamp."""
     found = None
     with suppress(CorruptFile):
@@ -200,9 +204,9 @@ def _last_if_lacking(batches: Batches) -> Found | None:
     return found
 
 
-def _largest_hidden(stop_at_legacy: bool, batches: Batches) -> Found | None:
+def _largest_hidden(stop_at_legacy: bool, batches: Batches) -> OffsetAndTimestamp | None:
     """The last offset and the largest timestamp of the latest batch whose header lacks the max timestamp."""
-    best: Found | None = None
+    best: OffsetAndTimestamp | None = None
     with suppress(CorruptFile):
         for header, read in batches:
             if stop_at_legacy and header.is_legacy:

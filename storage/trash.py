@@ -14,7 +14,7 @@ from tierd.storage.names import Mark
 from tierd.storage.segment import Segment
 
 
-class Trash:
+class DelayedFileDeleter:
     def __init__(self, disk: Disk, clock: Clock) -> None:
         self._disk = disk
         self._clock = clock

@@ -13,9 +13,9 @@ from functools import partial
 from pathlib import Path
 from zlib import crc32
 
-from tierd.base.disk import Disk, publish
+from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import DiskFull
-from tierd.storage.folders import make_folder
+from tierd.storage.folders import make_directory
 from tierd.storage.names import Suffix
 from tierd.storage.segment import Segment
 
@@ -23,7 +23,7 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Listed:
+class TxnIndexChecksum:
     """Valid only while the `.log` has `log_bytes`, since compaction changes the index. The field order is stored."""
 
     log_bytes: int
@@ -32,10 +32,10 @@ class Listed:
     """The CRC-32 of the index file."""
 
 
-_FIELDS = len(fields(Listed))
+_FIELDS = len(fields(TxnIndexChecksum))
 
 
-class TxnListed:
+class TxnIndexInventory:
     """The inventory of one log. Event loop thread only, except for the function that `update` returns."""
 
     def __init__(self, path: Path, disk: Disk) -> None:
@@ -66,13 +66,13 @@ class TxnListed:
         self.bases, self._wanted = frozenset(wanted), wanted
         return partial(self._save, anew)
 
-    def _checksum(self, segment: Segment, known: Listed | None) -> Listed | None:
+    def _checksum(self, segment: Segment, known: TxnIndexChecksum | None) -> TxnIndexChecksum | None:
         """Return *known* if the log's size is unchanged, the stored entry if a file is missing, or a new checksum."""
         if known is not None and known.log_bytes == segment.size_bytes:
             return known
         try:
             raw = segment.path(Suffix.TXN_INDEX).read_bytes()
-            return Listed(segment.path(Suffix.LOG).stat().st_size, len(raw), crc32(raw))
+            return TxnIndexChecksum(segment.path(Suffix.LOG).stat().st_size, len(raw), crc32(raw))
         except FileNotFoundError:
             return self._listed.get(segment.base)
 
@@ -93,8 +93,8 @@ class TxnListed:
                 known = {} if recompute else self._listed
                 listed = {base: self._checksum(segment, known.get(base)) for base, segment in self._wanted.items()}
                 if listed != self._listed:
-                    make_folder(self._disk, self._path.parent)
-                    publish(self._disk, self._path, _encode(listed))
+                    make_directory(self._disk, self._path.parent)
+                    write_atomically(self._disk, self._path, _encode(listed))
                     self._listed = listed
             except (DiskFull, OSError) as error:
                 log.warning(
@@ -102,18 +102,18 @@ class TxnListed:
                 )
 
 
-def _encode(listed: Mapping[int, Listed | None]) -> bytes:
+def _encode(listed: Mapping[int, TxnIndexChecksum | None]) -> bytes:
     """Encode one row per segment: its base offset, followed by the checksum fields if they are known."""
     return json.dumps(
         [[base, *(astuple(entry) if entry is not None else ())] for base, entry in sorted(listed.items())]
     ).encode()
 
 
-def _load(path: Path) -> dict[int, Listed | None]:
+def _load(path: Path) -> dict[int, TxnIndexChecksum | None]:
     """Also accept the older format, which is a list of base offsets."""
     try:
         rows = [row if isinstance(row, list) else [row] for row in json.loads(path.read_bytes())]
-        return {int(base): Listed(*map(int, rest)) if len(rest) == _FIELDS else None for base, *rest in rows}
+        return {int(base): TxnIndexChecksum(*map(int, rest)) if len(rest) == _FIELDS else None for base, *rest in rows}
     except FileNotFoundError:
         return {}
     except (ValueError, TypeError) as error:

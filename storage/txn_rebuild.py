@@ -8,15 +8,15 @@ from pathlib import Path
 
 from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile
-from tierd.storage.aborted import AbortedEntries
+from tierd.storage.aborted import AbortedTransactions
 from tierd.storage.header import HEADER_BYTES, parse_header
-from tierd.storage.log_read import heads
+from tierd.storage.log_read import iter_batch_positions
 from tierd.storage.names import Mark, Suffix, parse_partition_directory, parse_segment_file, segment_file
-from tierd.storage.producers import Producers
-from tierd.storage.remaking import RemadeAborted, write_beside
-from tierd.storage.replay import aborted_entry, take_in
+from tierd.storage.producers import ProducerStateManager
+from tierd.storage.remaking import RebuiltTxnIndex, stage_files
+from tierd.storage.replay import aborted_entry, apply_batch
 from tierd.storage.segment import Segment
-from tierd.storage.setaside import SetAside
+from tierd.storage.setaside import Quarantine
 from tierd.storage.snapshot import parse_snapshot
 from tierd.storage.txnindex import AbortedEntry
 
@@ -30,7 +30,7 @@ def find_aborted(directory: Path, base: int, size_bytes: int) -> list[AbortedEnt
     return list(_replay(producers, directory / segment_file(base, Suffix.LOG), size_bytes, base))
 
 
-def _producers_at(directory: Path, base: int) -> Producers:
+def _producers_at(directory: Path, base: int) -> ProducerStateManager:
     files = [file for name in os.listdir(directory) if (file := parse_segment_file(name)) and file.mark is Mark.NONE]
     logs = sorted(file.offset for file in files if file.suffix is Suffix.LOG and file.offset < base)
     offset, producers = _load_newest_snapshot(
@@ -46,41 +46,41 @@ def _producers_at(directory: Path, base: int) -> Producers:
     return producers
 
 
-def _load_newest_snapshot(directory: Path, offsets: list[int], limit: int) -> tuple[int | None, Producers]:
+def _load_newest_snapshot(directory: Path, offsets: list[int], limit: int) -> tuple[int | None, ProducerStateManager]:
     for offset in sorted((candidate for candidate in offsets if candidate <= limit), reverse=True):
         path = directory / segment_file(offset, Suffix.SNAPSHOT)
         try:
-            return offset, Producers.from_entries(parse_snapshot(path.read_bytes(), str(path)), 0)
+            return offset, ProducerStateManager.from_entries(parse_snapshot(path.read_bytes(), str(path)), 0)
         except (CorruptFile, FileNotFoundError):
             continue  # an older snapshot gives the same result after a longer replay
-    return None, Producers()
+    return None, ProducerStateManager()
 
 
-def _replay(producers: Producers, path: Path, size_bytes: int, start: int) -> Iterator[AbortedEntry]:
+def _replay(producers: ProducerStateManager, path: Path, size_bytes: int, start: int) -> Iterator[AbortedEntry]:
     """Apply the segment's batches from offset *start* on to *producers*, and yield the aborted transactions."""
     with path.open("rb", buffering=0) as file:
         fd = file.fileno()
-        for position, base, _, size in heads(fd, 0, size_bytes, str(path)):
+        for position, base, _, size in iter_batch_positions(fd, 0, size_bytes, str(path)):
             if base < start:
                 continue
             header = parse_header(os.pread(fd, HEADER_BYTES, position), 0, str(path))
             entry = aborted_entry(
-                take_in(producers, header, os.pread(fd, size, position) if header.control else b"", 0)
+                apply_batch(producers, header, os.pread(fd, size, position) if header.control else b"", 0)
             )
             if entry is not None:
                 yield entry
 
 
-def remake_aborted(disk: Disk, set_aside: SetAside, segment: Segment, why: CorruptFile) -> RemadeAborted:
+def rebuild_txn_index(disk: Disk, set_aside: Quarantine, segment: Segment, why: CorruptFile) -> RebuiltTxnIndex:
     """Quarantine a closed segment's `.txnindex`, which *why* describes as invalid, and stage a rebuilt one. Safe in any
     thread. After DiskFull, OSError or CorruptFile the segment is unchanged."""
     log.warning("rebuilding a corrupt transaction index", extra={"log": segment.where, "why": why.reason})
-    entries = AbortedEntries(find_aborted(segment.directory, segment.base, segment.size_bytes))
+    entries = AbortedTransactions(find_aborted(segment.directory, segment.base, segment.size_bytes))
     path = segment.path(Suffix.TXN_INDEX)
     if path.exists():
         tp = parse_partition_directory(segment.directory.name)
         assert tp is not None
         set_aside.cut(tp, path, 0, path.stat().st_size)
-    return RemadeAborted(
-        write_beside(disk, segment, {Suffix.TXN_INDEX: entries.to_bytes()} if len(entries) else {}), entries
+    return RebuiltTxnIndex(
+        stage_files(disk, segment, {Suffix.TXN_INDEX: entries.to_bytes()} if len(entries) else {}), entries
     )

@@ -14,7 +14,7 @@ from tierd.storage.errors import (
     UnsupportedCodec,
 )
 from tierd.storage.header import ATTRIBUTES_AT, CONTROL, CRC_AT, CRC_START, LENGTH_END, MAGIC, MAX_TIMESTAMP_AT
-from tierd.storage.look import Look, Looking, look_at
+from tierd.storage.look import RecordChecks, RecordValidator, validate_records
 
 _LENGTH = struct.Struct(">8xi4xb")  # length, magic
 _I64 = struct.Struct(">q")
@@ -32,7 +32,7 @@ def check_batch(
     *,
     internal: bool,
     where: str,
-    looking: Looking = look_at,
+    looking: RecordValidator = validate_records,
 ) -> BatchHeader:
     """Validate the single batch in *records* and return its header. Trailing bytes shorter than a batch are ignored.
 
@@ -58,7 +58,7 @@ def check_batch(
 
 def _required_checks(
     header: BatchHeader, settings: TopicSettings, now_ms: int, *, internal: bool, where: str
-) -> Look | None:
+) -> RecordChecks | None:
     """Return the record-level checks that the settings and the header's timestamps call for, or None."""
     between: tuple[int, ...] = ()
     if settings.message_timestamp_type == "CreateTime":
@@ -72,7 +72,7 @@ def _required_checks(
             between = (min_ms, max_ms)
     compacted = settings.compacted and not internal
     decode = compacted or (not internal and settings.tierd_validate_records == "full")
-    return Look(where, between, decode, compacted) if between or decode else None
+    return RecordChecks(where, between, decode, compacted) if between or decode else None
 
 
 def _check_framing(records: memoryview) -> BatchHeader:

@@ -108,7 +108,7 @@ class TimestampOffset:
 
 
 @dataclass(frozen=True, slots=True)
-class Seed:
+class LogSeed:
     """The producer snapshot and leader epoch checkpoint with which a log resumes at the remote end offset."""
 
     snapshot: bytes

@@ -9,7 +9,7 @@ _BLOCK_HEADER_BYTES = 3
 _RLE_BLOCK = 1
 
 
-def frame_end(data: memoryview, start: int) -> int | None:
+def zstd_frame_end(data: memoryview, start: int) -> int | None:
     """Return the position after the frame at *start*, or None if it is truncated or invalid (RFC 8878, section 3)."""
     magic = int.from_bytes(data[start : start + 4], "little")
     if magic & _ZSTD_SKIPPABLE_MASK == _ZSTD_SKIPPABLE:

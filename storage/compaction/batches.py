@@ -3,11 +3,11 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
-from tierd.storage.compaction.kept import Kept, kept_at
-from tierd.storage.compaction.keys import quick_keys
+from tierd.storage.compaction.kept import RetainedRecords, locate_retained_records
+from tierd.storage.compaction.keys import extract_keys
 from tierd.storage.compaction.offset_map import OffsetMap
-from tierd.storage.compaction.raw import RawRecord, plain_payload, raw_records, records_at
-from tierd.storage.compaction.transactions import Transactions
+from tierd.storage.compaction.raw import RawRecord, decompress_payload, parse_raw_records, records_at
+from tierd.storage.compaction.transactions import TransactionTracker
 from tierd.storage.compression import compress
 from tierd.storage.header import (
     CODEC_MASK,
@@ -32,7 +32,7 @@ class LastBatch:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Rules:
+class CleaningRules:
     """The parameters of one compaction run."""
 
     now_ms: int
@@ -47,7 +47,7 @@ class Rules:
 class BatchCleaner:
     """Must be given every batch of the run, in order."""
 
-    def __init__(self, offsets: OffsetMap, transactions: Transactions, rules: Rules) -> None:
+    def __init__(self, offsets: OffsetMap, transactions: TransactionTracker, rules: CleaningRules) -> None:
         self._offsets = offsets
         self._transactions = transactions
         self._rules = rules
@@ -72,8 +72,8 @@ class BatchCleaner:
             return self._empty_or_remove(header)
         if header.delete_horizon:
             return batch
-        payload = plain_payload(batch, header, where)
-        markers = Kept.of(raw_records(payload, header.count, where))
+        payload = decompress_payload(batch, header, where)
+        markers = RetainedRecords.of(parse_raw_records(payload, header.count, where))
         return self._rewrite(header, payload, markers, self._horizon_ms)
 
     def _clean_data(self, batch: memoryview, header: BatchHeader, where: str) -> memoryview | bytes | None:
@@ -82,11 +82,11 @@ class BatchCleaner:
         if base in offsets.dense:  # the offset map identifies the retained records without parsing keys
             numbers, valued = offsets.latest_within(base, header.next_offset), base in offsets.valued
         else:
-            payload = plain_payload(batch, header, where)
-            keys = quick_keys(payload, count) if header.next_offset <= offsets.start else None
+            payload = decompress_payload(batch, header, where)
+            keys = extract_keys(payload, count) if header.next_offset <= offsets.start else None
             if keys is None:
                 return self._clean_records(
-                    batch, header, payload, self._select_latest(raw_records(payload, count, where), base)
+                    batch, header, payload, self._select_latest(parse_raw_records(payload, count, where), base)
                 )
             numbers = [number for number, latest in enumerate(offsets.latest(keys.found)) if latest < 0]
             valued = not keys.tombstones
@@ -94,11 +94,11 @@ class BatchCleaner:
             return batch
         if not numbers:
             return self._empty_or_remove(header)
-        payload = plain_payload(batch, header, where) if payload is None else payload
+        payload = decompress_payload(batch, header, where) if payload is None else payload
         if not valued:
             return self._clean_records(batch, header, payload, records_at(payload, numbers, where))
         horizon_ms = header.base_timestamp_ms if header.delete_horizon else None
-        return self._rewrite(header, payload, kept_at(payload, count, numbers, where), horizon_ms)
+        return self._rewrite(header, payload, locate_retained_records(payload, count, numbers, where), horizon_ms)
 
     def _clean_records(
         self, batch: memoryview, header: BatchHeader, payload: bytes, kept: list[RawRecord]
@@ -110,8 +110,10 @@ class BatchCleaner:
             return self._empty_or_remove(header)
         horizon_ms = header.base_timestamp_ms if header.delete_horizon else None
         if horizon_ms is None and not all([record[3] for record in kept]):
-            return self._rewrite(header, payload, Kept.of(kept), self._horizon_ms)
-        return batch if len(kept) == header.count else self._rewrite(header, payload, Kept.of(kept), horizon_ms)
+            return self._rewrite(header, payload, RetainedRecords.of(kept), self._horizon_ms)
+        return (
+            batch if len(kept) == header.count else self._rewrite(header, payload, RetainedRecords.of(kept), horizon_ms)
+        )
 
     def _select_latest(self, records: list[RawRecord], base: int) -> list[RawRecord]:
         stop, latest = self._offsets.stop, self._offsets.latest([record[2] or b"" for record in records])
@@ -147,7 +149,7 @@ class BatchCleaner:
             return header.last_offset == last.last_offset
         return header.control and header.producer_epoch == last.epoch
 
-    def _rewrite(self, header: BatchHeader, payload: bytes, kept: Kept, horizon_ms: int | None) -> bytes:
+    def _rewrite(self, header: BatchHeader, payload: bytes, kept: RetainedRecords, horizon_ms: int | None) -> bytes:
         """Rewrite the batch with only *kept*, preserving its offsets, sequence, producer and codec. The base timestamp
         becomes *horizon_ms* if that is given, and otherwise the first retained record's timestamp."""
         if header.log_append_time:

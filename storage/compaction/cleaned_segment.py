@@ -14,7 +14,7 @@ from tierd.storage.txnindex import AbortedEntry, encode_txn_index
 _BUFFER_BYTES = 1024 * 1024
 
 
-class CleanedSegment:
+class CleanedSegmentWriter:
     """Append the batches in order, then call `finish`."""
 
     def __init__(self, disk: Disk, directory: Path, base: int, interval_bytes: int) -> None:
@@ -75,7 +75,7 @@ class CleanedSegment:
         return self._directory / segment_file(self._base, suffix, Mark.CLEANED)
 
 
-def drop_files(disk: Disk, directory: Path, base: int, mark: Mark) -> None:
+def remove_marked_files(disk: Disk, directory: Path, base: int, mark: Mark) -> None:
     """Delete the files with *mark* of an abandoned compacted segment. Raises OSError."""
     for suffix in (Suffix.LOG, Suffix.INDEX, Suffix.TIME_INDEX, Suffix.TXN_INDEX):
         try:
@@ -84,7 +84,7 @@ def drop_files(disk: Disk, directory: Path, base: int, mark: Mark) -> None:
             continue
 
 
-def sweep_cleaned(disk: Disk, directory: Path) -> None:
+def remove_cleaned_files(disk: Disk, directory: Path) -> None:
     """Delete the `.cleaned` files of earlier runs, which would make startup undo a later swap. Raises OSError."""
     for name in sorted(os.listdir(directory)):
         file = parse_segment_file(name)

@@ -11,14 +11,14 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile, DiskFull, TierdError
 from tierd.storage.batch import encode_batch, parse_header
-from tierd.storage.compaction.batches import BatchCleaner, Rules
-from tierd.storage.compaction.cleaned_segment import CleanedSegment, drop_files, sweep_cleaned
-from tierd.storage.compaction.grouping import Sized, groups
-from tierd.storage.compaction.job import CleanedGroup, CleanJob, CleanReport, Source
-from tierd.storage.compaction.keys import quick_keys
+from tierd.storage.compaction.batches import BatchCleaner, CleaningRules
+from tierd.storage.compaction.cleaned_segment import CleanedSegmentWriter, remove_cleaned_files, remove_marked_files
+from tierd.storage.compaction.grouping import SizedSegment, group_segments
+from tierd.storage.compaction.job import CleanedGroup, CleanJob, CleanReport, SourceSegment
+from tierd.storage.compaction.keys import extract_keys
 from tierd.storage.compaction.offset_map import OffsetMap
-from tierd.storage.compaction.raw import plain_payload, raw_records
-from tierd.storage.compaction.transactions import Transactions
+from tierd.storage.compaction.raw import decompress_payload, parse_raw_records
+from tierd.storage.compaction.transactions import TransactionTracker
 from tierd.storage.header import BatchHeader
 from tierd.storage.names import Mark, Suffix, segment_file
 from tierd.storage.records import iter_records
@@ -44,19 +44,19 @@ class Cleaner:
     def run(self) -> CleanReport:
         """Raises CorruptFile, DiskFull, OSError, CleaningStopped. Groups that were already reported remain valid."""
         job = self._job
-        sweep_cleaned(self._disk, job.directory)
+        remove_cleaned_files(self._disk, job.directory)
         offsets = self._build_offset_map()
         offsets.close()
-        rules = Rules(
+        rules = CleaningRules(
             now_ms=job.now_ms,
             delete_retention_ms=job.delete_retention_ms,
             round_stop=job.stop,
             keep_deletes=job.keep_deletes,
             last_batches={last.producer_id: last for last in job.last_batches},
         )
-        cleaner = BatchCleaner(offsets, Transactions(job.aborted), rules)
+        cleaner = BatchCleaner(offsets, TransactionTracker(job.aborted), rules)
         reached = [source for source in job.sources if source.base < offsets.stop]
-        planned = groups(list(map(self._sized, reached)), job.segment_bytes, job.index_bytes)
+        planned = group_segments(list(map(self._sized, reached)), job.segment_bytes, job.index_bytes)
         self._clean_groups([[sized.source for sized in group] for group in planned], cleaner)
         before = sum(source.size_bytes for source in reached)
         return CleanReport(cleaned_to=offsets.stop, bytes_before=before, bytes_after=self._bytes_after)
@@ -67,7 +67,7 @@ class Cleaner:
         """Map the keys of the dirty range to their latest offsets, until the map is full."""
         job = self._job
         offsets = OffsetMap(job.memory_bytes, job.first_dirty)
-        transactions = Transactions(job.aborted)
+        transactions = TransactionTracker(job.aborted)
         for source in job.sources:
             if source.next_base <= job.first_dirty:
                 continue
@@ -78,7 +78,7 @@ class Cleaner:
         return offsets
 
     def _map_batch(
-        self, header: BatchHeader, batch: memoryview, offsets: OffsetMap, transactions: Transactions
+        self, header: BatchHeader, batch: memoryview, offsets: OffsetMap, transactions: TransactionTracker
     ) -> bool:
         """Add a batch to the map. Return False if the map is full."""
         where = str(self._job.directory)
@@ -93,7 +93,7 @@ class Cleaner:
 
     # -- second pass --
 
-    def _clean_groups(self, planned: Sequence[list[Source]], cleaner: BatchCleaner) -> None:
+    def _clean_groups(self, planned: Sequence[list[SourceSegment]], cleaner: BatchCleaner) -> None:
         """Flush each segment in a thread while the next one is written, and report them in order."""
         with ThreadPoolExecutor(1, "durable") as durable:
             ready: Future[CleanedGroup] | None = None
@@ -113,29 +113,29 @@ class Cleaner:
             self._bytes_after += group.size_bytes
             self._on_group(group)
 
-    def _write_group(self, sources: list[Source], cleaner: BatchCleaner) -> CleanedSegment:
+    def _write_group(self, sources: list[SourceSegment], cleaner: BatchCleaner) -> CleanedSegmentWriter:
         job = self._job
         needed = sum(source.size_bytes for source in sources)
         if self._disk.free_bytes(job.directory) < needed + job.reserve_bytes:
             raise DiskFull(f"cannot compact {job.directory}: {needed} bytes must be free in addition to the reserve")
         base = sources[0].base
-        out = CleanedSegment(self._disk, job.directory, base, job.index_interval_bytes)
+        out = CleanedSegmentWriter(self._disk, job.directory, base, job.index_interval_bytes)
         try:
             for source in sources:
                 self._clean_source(source, cleaner, out)
         except BaseException:
             out.close()
-            drop_files(self._disk, job.directory, base, Mark.CLEANED)
+            remove_marked_files(self._disk, job.directory, base, Mark.CLEANED)
             raise
         return out
 
-    def _finish_group(self, sources: list[Source], out: CleanedSegment) -> CleanedGroup:
+    def _finish_group(self, sources: list[SourceSegment], out: CleanedSegmentWriter) -> CleanedGroup:
         append_ms = sources[-1].append_ms
         try:
             out.finish(append_ms)
         except BaseException:
             out.close()
-            drop_files(self._disk, self._job.directory, sources[0].base, Mark.CLEANED)
+            remove_marked_files(self._disk, self._job.directory, sources[0].base, Mark.CLEANED)
             raise
         return CleanedGroup(
             bases=tuple(source.base for source in sources),
@@ -144,7 +144,7 @@ class Cleaner:
             has_txn_index=out.has_txn_index,
         )
 
-    def _clean_source(self, source: Source, cleaner: BatchCleaner, out: CleanedSegment) -> None:
+    def _clean_source(self, source: SourceSegment, cleaner: BatchCleaner, out: CleanedSegmentWriter) -> None:
         where = self._path(source, Suffix.LOG)
         for header, batch in self._batches(source):
             v2_header, v2_batch = _as_v2(header, batch, where) if header.is_legacy else (header, batch)
@@ -158,7 +158,7 @@ class Cleaner:
 
     # -- files --
 
-    def _batches(self, source: Source) -> Iterator[tuple[BatchHeader, memoryview]]:
+    def _batches(self, source: SourceSegment) -> Iterator[tuple[BatchHeader, memoryview]]:
         """Yield every batch of a segment, checking CRCs. Raise CorruptFile unless the whole segment is valid."""
         path = self._path(source, Suffix.LOG)
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
@@ -172,11 +172,11 @@ class Cleaner:
         finally:
             os.close(fd)
 
-    def _sized(self, source: Source) -> Sized:
+    def _sized(self, source: SourceSegment) -> SizedSegment:
         index, times = (os.stat(self._path(source, kind)).st_size for kind in (Suffix.INDEX, Suffix.TIME_INDEX))
-        return Sized(source, index, times)
+        return SizedSegment(source, index, times)
 
-    def _path(self, source: Source, suffix: Suffix) -> str:
+    def _path(self, source: SourceSegment, suffix: Suffix) -> str:
         return str(self._job.directory / segment_file(source.base, suffix))
 
 
@@ -198,10 +198,10 @@ def _map_keys(batch: memoryview, header: BatchHeader, offsets: OffsetMap, where:
     base, after, count = header.base_offset, header.next_offset, header.count
     if after <= offsets.start:
         return True
-    payload = plain_payload(batch, header, where)
-    quick = quick_keys(payload, count) if base >= offsets.start and after == base + count else None
+    payload = decompress_payload(batch, header, where)
+    quick = extract_keys(payload, count) if base >= offsets.start and after == base + count else None
     if quick is None or not quick.dense:
-        rows = [(row[2], base + row[0]) for row in raw_records(payload, count, where)]
+        rows = [(row[2], base + row[0]) for row in parse_raw_records(payload, count, where)]
         keyed = [(key, offset) for key, offset in rows if key is not None and offset >= offsets.start]
         return offsets.put_all([key for key, _ in keyed], [offset for _, offset in keyed])
     if not offsets.put_all(quick.found, range(base, after), quick.longest):

@@ -3,15 +3,15 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from tierd.storage.compaction.job import Source
+from tierd.storage.compaction.job import SourceSegment
 from tierd.storage.index import MAX_RELATIVE
 
 
 @dataclass(frozen=True, slots=True)
-class Sized:
+class SizedSegment:
     """A source segment with the current sizes of its index files."""
 
-    source: Source
+    source: SourceSegment
     index_bytes: int
     time_index_bytes: int
 
@@ -19,13 +19,13 @@ class Sized:
 class _Group:
     """Adjacent segments and their total sizes."""
 
-    def __init__(self, first: Sized) -> None:
+    def __init__(self, first: SizedSegment) -> None:
         self.members = [first]
         self._log_bytes = first.source.size_bytes
         self._index_bytes = first.index_bytes
         self._time_index_bytes = first.time_index_bytes
 
-    def take(self, sized: Sized, segment_bytes: int, index_bytes: int) -> bool:
+    def take(self, sized: SizedSegment, segment_bytes: int, index_bytes: int) -> bool:
         """Add *sized* and return True, unless the group would become too large."""
         log_bytes = self._log_bytes + sized.source.size_bytes
         index = self._index_bytes + sized.index_bytes
@@ -42,7 +42,7 @@ class _Group:
         return True
 
 
-def groups(sources: Sequence[Sized], segment_bytes: int, index_bytes: int) -> list[list[Sized]]:
+def group_segments(sources: Sequence[SizedSegment], segment_bytes: int, index_bytes: int) -> list[list[SizedSegment]]:
     """Split *sources* into groups whose logs total at most *segment_bytes*, whose indexes of each kind total at most
     *index_bytes*, and whose relative offsets fit in an index entry."""
     result: list[_Group] = []

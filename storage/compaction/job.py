@@ -8,7 +8,7 @@ from tierd.storage.txnindex import AbortedEntry
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Source:
+class SourceSegment:
     """A closed segment to clean, offsets [base, next_base)."""
 
     base: int
@@ -22,7 +22,7 @@ class CleanJob:
     """All inputs for compacting one partition, captured when the run starts."""
 
     directory: Path
-    sources: tuple[Source, ...]
+    sources: tuple[SourceSegment, ...]
     """Contiguous segments. Those that start below `first_dirty` were compacted before."""
     first_dirty: int
     stop: int

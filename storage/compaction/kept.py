@@ -11,7 +11,7 @@ from typing import Final
 
 from tierd.base.errors import CorruptFile
 from tierd.storage import varint
-from tierd.storage.compaction.raw import RawRecord, longer, skip
+from tierd.storage.compaction.raw import RawRecord, read_long_varint, skip_records
 
 _MIN_RUN: Final = 16
 """A shorter run is faster to read one record at a time."""
@@ -21,7 +21,7 @@ _CONTINUATION: Final = bytes(0x80) + b"\1" * 0x80
 
 
 @dataclass(slots=True)
-class Kept:
+class RetainedRecords:
     """Parallel lists with one element per retained record."""
 
     times: list[int] = field(default_factory=list)
@@ -34,7 +34,7 @@ class Kept:
     """The position after the record."""
 
     @classmethod
-    def of(cls, records: Sequence[RawRecord]) -> "Kept":
+    def of(cls, records: Sequence[RawRecord]) -> "RetainedRecords":
         return cls(
             [record[1] for record in records],
             [record[4] for record in records],
@@ -75,9 +75,9 @@ _HEADS: Final = _VarintCache(b"\0")
 """The unused attributes byte followed by a timestamp delta."""
 
 
-def kept_at(payload: bytes, count: int, numbers: Sequence[int], where: str) -> Kept:
+def locate_retained_records(payload: bytes, count: int, numbers: Sequence[int], where: str) -> RetainedRecords:
     """Locate the records with the ascending indexes *numbers* among *count* records. Raises CorruptFile."""
-    kept = Kept()
+    kept = RetainedRecords()
     try:
         _find(payload, count, numbers, kept)
     except (IndexError, ValueError) as error:
@@ -87,7 +87,7 @@ def kept_at(payload: bytes, count: int, numbers: Sequence[int], where: str) -> K
     return kept
 
 
-def _find(payload: bytes, count: int, numbers: Sequence[int], kept: Kept) -> None:
+def _find(payload: bytes, count: int, numbers: Sequence[int], kept: RetainedRecords) -> None:
     begin = number = done = 0
     stretch = _MIN_RUN
     while done < len(numbers):
@@ -120,7 +120,7 @@ def _measure_run(payload: bytes, begin: int, count: int) -> tuple[int, int]:
     return run, stride
 
 
-def _by_columns(payload: bytes, begin: int, stride: int, run: int, numbers: list[int], kept: Kept) -> None:
+def _by_columns(payload: bytes, begin: int, stride: int, run: int, numbers: list[int], kept: RetainedRecords) -> None:
     _, at = varint.decode(payload, begin)
     _, deltas_at = varint.decode(payload, at + 1)
     stored = [0] * len(numbers)
@@ -134,19 +134,19 @@ def _by_columns(payload: bytes, begin: int, stride: int, run: int, numbers: list
     kept.ends += [n + stride for n in begins]
 
 
-def _one_by_one(payload: bytes, begin: int, numbers: list[int], count: int, kept: Kept) -> int:
+def _one_by_one(payload: bytes, begin: int, numbers: list[int], count: int, kept: RetainedRecords) -> int:
     """Add the records *numbers* to *kept*, and return the position after the *count* records at *begin*."""
     ahead = 0
     for number in numbers:
-        begin = skip(payload, begin, number - ahead)
+        begin = skip_records(payload, begin, number - ahead)
         ahead = number + 1
         length, at = payload[begin], begin + 1
         if length >= 0x80:
-            length, at = longer(payload, at, length)
+            length, at = read_long_varint(payload, at, length)
         stop = at + (length >> 1)
         time, at = payload[at + 1], at + 2  # after its attributes, one unused byte
         if time >= 0x80:
-            time, at = longer(payload, at, time)
+            time, at = read_long_varint(payload, at, time)
         if at >= stop or length & 1 or time >> 64:
             raise ValueError("the fields do not fit in the record")
         kept.times.append((time >> 1) ^ -(time & 1))
@@ -154,4 +154,4 @@ def _one_by_one(payload: bytes, begin: int, numbers: list[int], count: int, kept
         kept.deltas.append(at)
         kept.ends.append(stop)
         begin = stop
-    return skip(payload, begin, count - ahead)
+    return skip_records(payload, begin, count - ahead)

@@ -31,7 +31,7 @@ _CONTINUATION: Final = bytes(0x80) + b"\1" * 0x80
 
 
 @dataclass(slots=True)
-class Keys:
+class BatchKeys:
     """The keys of a batch in record order."""
 
     found: list[bytes] = field(default_factory=list)
@@ -43,10 +43,10 @@ class Keys:
     """Whether any record has a null value."""
 
 
-def quick_keys(payload: bytes, count: int) -> Keys | None:
+def extract_keys(payload: bytes, count: int) -> BatchKeys | None:
     """Return the keys of the *count* records that make up *payload*. Return None if the slow path is needed, because of
     a null key, an unusually long varint or corruption."""
-    keys, begin, stretch = Keys(), 0, _MIN_RUN
+    keys, begin, stretch = BatchKeys(), 0, _MIN_RUN
     try:
         while (number := len(keys.found)) < count:
             after = _by_columns(payload, begin, count, keys)
@@ -61,7 +61,7 @@ def quick_keys(payload: bytes, count: int) -> Keys | None:
     return keys if begin == len(payload) else None
 
 
-def _one_by_one(payload: bytes, begin: int, wanted: range, keys: Keys) -> int | None:
+def _one_by_one(payload: bytes, begin: int, wanted: range, keys: BatchKeys) -> int | None:
     """Read one record per expected zigzag offset delta in *wanted*. Return the end, or None for the slow path."""
     add, odd, longest = keys.found.append, 0, keys.longest
     for want in wanted:
@@ -91,7 +91,7 @@ def _one_by_one(payload: bytes, begin: int, wanted: range, keys: Keys) -> int | 
     return None if odd & 1 or odd >= _WIDE else begin
 
 
-def _by_columns(payload: bytes, begin: int, count: int, keys: Keys) -> int | None:
+def _by_columns(payload: bytes, begin: int, count: int, keys: BatchKeys) -> int | None:
     """Read the run of records with the layout of the one at *begin*. Return its end, or None if it is too short."""
     number = len(keys.found)
     length, at = varint.decode(payload, begin)

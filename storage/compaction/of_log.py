@@ -6,16 +6,16 @@ from typing import TYPE_CHECKING
 
 from tierd.base.errors import CorruptFile
 from tierd.storage.compaction.batches import LastBatch
-from tierd.storage.compaction.job import CleanedGroup, CleanJob, CleanReport, Source
-from tierd.storage.compaction.plan import CleanPlan, cleanable, plan_clean
+from tierd.storage.compaction.job import CleanedGroup, CleanJob, CleanReport, SourceSegment
+from tierd.storage.compaction.plan import CleanPlan, find_cleanable_range, plan_clean
 from tierd.storage.compaction.swap import swap_in
-from tierd.storage.compaction.transactions import UNNAMED
+from tierd.storage.compaction.transactions import UNINDEXED_ABORT
 from tierd.storage.context import LogContext
 from tierd.storage.errors import StorageFailed
 from tierd.storage.header import HEADER_BYTES, parse_header
-from tierd.storage.producers import Producers
-from tierd.storage.segments import Segments
-from tierd.storage.snapshots import Snapshots
+from tierd.storage.producers import ProducerStateManager
+from tierd.storage.segments import SegmentList
+from tierd.storage.snapshots import ProducerSnapshots
 from tierd.storage.txn_rebuild import find_aborted
 from tierd.storage.txnindex import AbortedEntry
 from tierd.storage.view import SegmentView
@@ -24,16 +24,16 @@ if TYPE_CHECKING:
     from tierd.storage.log import Log
 
 
-class Compaction:
+class LogCompaction:
     """For each run, call `plan`, `job`, `swap_in` for each group, `flush` and `finished`."""
 
     def __init__(
         self,
         log: "Log",
-        segments: Segments,
-        snapshots: Snapshots,
+        segments: SegmentList,
+        snapshots: ProducerSnapshots,
         context: LogContext,
-        producers: Callable[[], Producers],
+        producers: Callable[[], ProducerStateManager],
     ) -> None:
         self._log = log
         self._segments = segments
@@ -49,9 +49,9 @@ class Compaction:
         self.problem: str | None = None
         """Why the last run failed, or None if it succeeded."""
 
-    def rehomed(self, context: LogContext) -> "Compaction":
+    def rehomed(self, context: LogContext) -> "LogCompaction":
         """Return a copy for the log's new data directory. No run may be in progress."""
-        moved = Compaction(self._log, self._segments, self._snapshots, context, self._producers)
+        moved = LogCompaction(self._log, self._segments, self._snapshots, context, self._producers)
         moved.cleaned_to, moved.finished_ms, moved.problem = self.cleaned_to, self.finished_ms, self.problem
         return moved
 
@@ -65,7 +65,7 @@ class Compaction:
 
     def dirty(self, copied_to: int | None) -> CleanPlan | None:
         """Return the cleanable range regardless of its dirty ratio, or None. Raises CorruptFile, OSError."""
-        return cleanable(self._log.view(), copied_to, self._context.clock.now_ms())
+        return find_cleanable_range(self._log.view(), copied_to, self._context.clock.now_ms())
 
     def job(
         self, plan: CleanPlan, *, now_ms: int, keep_deletes: bool, memory_bytes: int, reserve_bytes: int
@@ -73,7 +73,9 @@ class Compaction:
         """Collect the cleaner's inputs for *plan*. Raises CorruptFile, OSError."""
         settings = self._log.settings
         sources = tuple(
-            Source(base=segment.base, next_base=next_base, size_bytes=segment.size_bytes, append_ms=segment.append_ms)
+            SourceSegment(
+                base=segment.base, next_base=next_base, size_bytes=segment.size_bytes, append_ms=segment.append_ms
+            )
             for segment, next_base in self._segments.ranges()
             if plan.start <= segment.base < plan.stop
         )
@@ -120,7 +122,7 @@ class Compaction:
         """Return a function that checks, in any thread, whether a missing `.txnindex` caused *error*, or None if it
         cannot have. The function raises CorruptFile, OSError."""
         segment = self._segments[self._segments.find(error.position)]
-        if error.reason != UNNAMED or segment.has_txn_index:
+        if error.reason != UNINDEXED_ABORT or segment.has_txn_index:
             return None
         return lambda: bool(find_aborted(segment.directory, segment.base, segment.size_bytes))
 

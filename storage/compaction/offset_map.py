@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from hashlib import blake2b
 from itertools import compress, repeat
 
-from tierd.base.errors import Usage
+from tierd.base.errors import UsageError
 
 ENTRY_BYTES = 196
 """The estimated peak size of an entry: a 32-byte key, an offset, and its share of the dict and the sorted offsets."""
@@ -17,12 +17,12 @@ _MARKS_PER_KEY = 8
 """Up to this many offsets per key, one flag byte per offset is no larger than a sorted array of 8-byte offsets."""
 
 
-def token(key: bytes) -> bytes | int:
+def map_key(key: bytes) -> bytes | int:
     """Return *key* itself if it is short, or else its hash as an int, which cannot collide with a short key."""
     return key if len(key) <= _SHORT_BYTES else int.from_bytes(blake2b(key, digest_size=_HASH_BYTES).digest(), "big")
 
 
-class Ranges:
+class OffsetRanges:
     """Offset ranges, added in ascending order. Adjacent ones are merged, and those beyond a size limit are dropped."""
 
     def __init__(self) -> None:
@@ -47,15 +47,15 @@ class OffsetMap:
         """The map covers the offsets from *start* on; lower ones were compacted before."""
         self._max_entries = memory_bytes // ENTRY_BYTES
         if self._max_entries < 1:
-            raise Usage(f"{memory_bytes} bytes are too few for a compaction offset map")
+            raise UsageError(f"{memory_bytes} bytes are too few for a compaction offset map")
         self._offsets: dict[bytes | int, int] = {}
         self._ordered = array("q")
         self._marks = bytearray()
         self.start = self.stop = start
         """The map covers [start, stop). Records from `stop` on are retained regardless of their key."""
-        self.dense = Ranges()
+        self.dense = OffsetRanges()
         """The batches that are fully mapped and have consecutive offsets, so that `latest_within` applies."""
-        self.valued = Ranges()
+        self.valued = OffsetRanges()
         """The `dense` batches that have no tombstones."""
 
     def __len__(self) -> int:
@@ -66,7 +66,7 @@ class OffsetMap:
         offsets = self._offsets
         if len(offsets) >= self._max_entries:
             return False
-        offsets[key if len(key) <= _SHORT_BYTES else token(key)] = offset
+        offsets[key if len(key) <= _SHORT_BYTES else map_key(key)] = offset
         self.stop = offset + 1
         return True
 
@@ -105,4 +105,4 @@ class OffsetMap:
 
 
 def _map_keys(keys: Sequence[bytes]) -> Iterable[bytes | int]:
-    return keys if max(map(len, keys), default=0) <= _SHORT_BYTES else map(token, keys)
+    return keys if max(map(len, keys), default=0) <= _SHORT_BYTES else map(map_key, keys)

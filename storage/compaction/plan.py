@@ -33,14 +33,14 @@ def plan_clean(
     view: PartitionView, copied_to: int | None, first_timestamp: FirstTimestamp, now_ms: int
 ) -> CleanPlan | None:
     """Return the range to compact, or None if it is neither dirty enough nor overdue."""
-    plan = cleanable(view, copied_to, now_ms)
+    plan = find_cleanable_range(view, copied_to, now_ms)
     if plan is None or plan.ratio > view.settings.min_cleanable_dirty_ratio:
         return plan
     dirty = [segment for segment in view.closed if segment.next_base > plan.first_dirty]
     return plan if _is_overdue(view, dirty, first_timestamp, now_ms) else None
 
 
-def cleanable(view: PartitionView, copied_to: int | None, now_ms: int) -> CleanPlan | None:
+def find_cleanable_range(view: PartitionView, copied_to: int | None, now_ms: int) -> CleanPlan | None:
     """Return the cleanable range regardless of its dirty ratio, or None if it has no dirty bytes. It excludes the
     active segment, offsets from the last stable offset or recovery point on, and segments that start below *copied_to*.
     """

@@ -15,12 +15,12 @@ _NULL = 1
 _MAX_SHIFT = 63
 
 
-def plain_payload(batch: memoryview, header: BatchHeader, where: str) -> bytes:
+def decompress_payload(batch: memoryview, header: BatchHeader, where: str) -> bytes:
     """Return the decompressed records of a batch. Raises CorruptFile."""
     return decompress(header.codec, batch[HEADER_BYTES : header.size_bytes], where=where)
 
 
-def raw_records(payload: bytes, count: int, where: str) -> list[RawRecord]:
+def parse_raw_records(payload: bytes, count: int, where: str) -> list[RawRecord]:
     """Parse the *count* records that make up *payload*. Raises CorruptFile."""
     records: list[RawRecord] = []
     end = _parse_checked(payload, range(count), records, where)
@@ -44,7 +44,7 @@ def _parse_checked(payload: bytes, numbers: Iterable[int], found: list[RawRecord
         raise CorruptFile(where, 0, f"invalid record after {len(found)} valid ones: {error}") from error
 
 
-def skip(payload: bytes, begin: int, count: int) -> int:
+def skip_records(payload: bytes, begin: int, count: int) -> int:
     """Return the position after the *count* records at *begin*. Raises IndexError, ValueError."""
     for _ in range(count):
         length = payload[begin]
@@ -53,7 +53,7 @@ def skip(payload: bytes, begin: int, count: int) -> int:
         elif (more := payload[begin + 1]) < 0x80:
             begin += 2 + ((length & 0x7F | more << 7) >> 1)
         else:
-            length, at = longer(payload, begin + 1, length)
+            length, at = read_long_varint(payload, begin + 1, length)
             begin = at + (length >> 1)
     return begin
 
@@ -63,28 +63,28 @@ def _parse(payload: bytes, numbers: Iterable[int], found: list[RawRecord]) -> in
     ValueError."""
     begin, size, add, ahead = 0, len(payload), found.append, 0
     for number in numbers:
-        begin = begin if number == ahead else skip(payload, begin, number - ahead)
+        begin = begin if number == ahead else skip_records(payload, begin, number - ahead)
         ahead = number + 1
         length, at = payload[begin], begin + 1
         if length >= 0x80:
             if (more := payload[at]) < 0x80:
                 length, at = length & 0x7F | more << 7, at + 1
             else:
-                length, at = longer(payload, at, length)
+                length, at = read_long_varint(payload, at, length)
         stop = at + (length >> 1)
         time, at = payload[at + 1], at + 2  # after its attributes, one unused byte
         if time >= 0x80:
-            time, at = longer(payload, at, time)
+            time, at = read_long_varint(payload, at, time)
         deltas_at = at
         delta, at = payload[at], at + 1
         if delta >= 0x80:
             if (more := payload[at]) < 0x80:
                 delta, at = delta & 0x7F | more << 7, at + 1
             else:
-                delta, at = longer(payload, at, delta)
+                delta, at = read_long_varint(payload, at, delta)
         key_bytes, at = payload[at], at + 1
         if key_bytes >= 0x80:
-            key_bytes, at = longer(payload, at, key_bytes)
+            key_bytes, at = read_long_varint(payload, at, key_bytes)
         key = None
         if key_bytes != _NULL:
             key = payload[at : at + (key_bytes >> 1)]
@@ -97,7 +97,7 @@ def _parse(payload: bytes, numbers: Iterable[int], found: list[RawRecord]) -> in
     return begin
 
 
-def longer(payload: bytes, at: int, first: int) -> tuple[int, int]:
+def read_long_varint(payload: bytes, at: int, first: int) -> tuple[int, int]:
     """Decode a multi-byte varint whose byte *first* precedes position *at*. Return the value, still zigzag-encoded, and
     the position after it. Raises IndexError, ValueError."""
     byte = payload[at]

@@ -13,41 +13,43 @@ from pathlib import Path
 
 from tierd.base.disk import Disk
 from tierd.base.errors import DiskFull
-from tierd.storage.compaction.cleaned_segment import drop_files
+from tierd.storage.compaction.cleaned_segment import remove_marked_files
 from tierd.storage.compaction.job import CleanedGroup
 from tierd.storage.context import LogContext
 from tierd.storage.errors import StorageFailed
 from tierd.storage.names import Mark, Suffix, segment_file
 from tierd.storage.segment import Segment
-from tierd.storage.segments import Segments
-from tierd.storage.snapshots import Snapshots
+from tierd.storage.segments import SegmentList
+from tierd.storage.snapshots import ProducerSnapshots
 
 _LOG_LAST = (Suffix.TXN_INDEX, Suffix.TIME_INDEX, Suffix.INDEX, Suffix.LOG)
 
 
-def sources_of(segments: Segments, group: CleanedGroup) -> int | None:
+def find_source_segments(segments: SegmentList, group: CleanedGroup) -> int | None:
     """Return the index of the first segment that *group* replaces, or None unless all are present and adjacent."""
     first = segments.find(group.base)
     bases = [segment.base for segment in segments.closed[first : first + len(group.bases)]]
     return first if tuple(bases) == group.bases else None
 
 
-def swap_in(context: LogContext, segments: Segments, snapshots: Snapshots, group: CleanedGroup, delay_ms: int) -> bool:
+def swap_in(
+    context: LogContext, segments: SegmentList, snapshots: ProducerSnapshots, group: CleanedGroup, delay_ms: int
+) -> bool:
     """Swap in *group*. If one of its old segments is gone, delete the `.cleaned` files and return False.
 
     Event loop thread only. After DiskFull or OSError nothing has changed. After StorageFailed the swap is incomplete,
     and the log must not be written to.
     """
     disk, directory = context.disk, segments.first.directory
-    first = sources_of(segments, group)
+    first = find_source_segments(segments, group)
     if first is None:
-        drop_files(disk, directory, group.base, Mark.CLEANED)
+        remove_marked_files(disk, directory, group.base, Mark.CLEANED)
         return False
     try:
         _rename(disk, directory, group, Mark.CLEANED, Mark.SWAP)
     except (DiskFull, OSError):
         for mark in (Mark.SWAP, Mark.CLEANED):  # in this order, because startup finishes a swap that has no `.cleaned`
-            drop_files(disk, directory, group.base, mark)
+            remove_marked_files(disk, directory, group.base, mark)
         raise
     try:
         _replace(context, segments, snapshots, group, first, delay_ms)
@@ -57,7 +59,12 @@ def swap_in(context: LogContext, segments: Segments, snapshots: Snapshots, group
 
 
 def _replace(
-    context: LogContext, segments: Segments, snapshots: Snapshots, group: CleanedGroup, first: int, delay_ms: int
+    context: LogContext,
+    segments: SegmentList,
+    snapshots: ProducerSnapshots,
+    group: CleanedGroup,
+    first: int,
+    delay_ms: int,
 ) -> None:
     directory = segments.first.directory
     fresh = Segment(directory, group.base, context.fds, group.size_bytes, group.append_ms)
@@ -69,7 +76,9 @@ def _replace(
     _rename(context.disk, directory, group, Mark.SWAP, Mark.NONE)
 
 
-def _delete_old_segments(context: LogContext, snapshots: Snapshots, old: Sequence[Segment], delay_ms: int) -> None:
+def _delete_old_segments(
+    context: LogContext, snapshots: ProducerSnapshots, old: Sequence[Segment], delay_ms: int
+) -> None:
     """Delete the old segments, but keep the first one's snapshot, because the new segment has the same base offset."""
     for segment in old[1:]:
         snapshots.forget(segment.base)

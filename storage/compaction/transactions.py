@@ -13,7 +13,7 @@ from tierd.storage.header import BatchHeader
 from tierd.storage.records import iter_records
 from tierd.storage.txnindex import AbortedEntry
 
-UNNAMED = "an abort marker has no entry in the .txnindex"
+UNINDEXED_ABORT = "an abort marker has no entry in the .txnindex"
 """The reason of a CorruptFile whose position is the marker's offset."""
 
 
@@ -27,7 +27,7 @@ class _AbortedTransaction:
         self.has_data = False
 
 
-class Transactions:
+class TransactionTracker:
     """Must be given every batch in offset order. *aborted* lists all aborted transactions that overlap the pass."""
 
     def __init__(self, aborted: Iterable[AbortedEntry]) -> None:
@@ -62,7 +62,7 @@ class Transactions:
         if kind == ControlType.ABORT:
             aborted = self._aborted.pop(header.producer_id, None)
             if aborted is None and header.producer_id in self._committed:
-                raise CorruptFile(where, header.base_offset, UNNAMED)
+                raise CorruptFile(where, header.base_offset, UNINDEXED_ABORT)
             return aborted is None or not aborted.has_data
         if kind == ControlType.COMMIT:
             if header.producer_id not in self._committed:

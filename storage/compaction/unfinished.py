@@ -5,7 +5,7 @@ from pathlib import Path
 
 from tierd.base.disk import Disk
 from tierd.storage.inspection import ResolvedFiles, resolve_files
-from tierd.storage.log_read import heads
+from tierd.storage.log_read import iter_batch_positions
 from tierd.storage.names import SegmentFile, Suffix, segment_file
 
 
@@ -33,10 +33,10 @@ def settle_swaps(
     present.update(apply_repairs(resolve_files(directory, listing), disk))
 
 
-def end_of(path: Path, base: int) -> int:
+def read_end_offset(path: Path, base: int) -> int:
     """Return the offset after the last batch of the `.log` at *path*."""
     end = base + 1
     with path.open("rb") as file:
-        for _, _, last, _ in heads(file.fileno(), 0, path.stat().st_size, str(path)):
+        for _, _, last, _ in iter_batch_positions(file.fileno(), 0, path.stat().st_size, str(path)):
             end = last + 1
     return end

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tierd.base.session import ANONYMOUS, NOBODY, Principal
+from tierd.base.session import ANONYMOUS, NO_SESSION, Principal
 
 
 @pytest.mark.parametrize("text", ["User:alice", "User:CN=a:b,O=c", "User:ANONYMOUS"])
@@ -17,4 +17,4 @@ def test_invalid_principal_is_rejected(text: str) -> None:
 
 
 def test_default_session_is_anonymous() -> None:
-    assert NOBODY.principal == ANONYMOUS == Principal.parse("User:ANONYMOUS")
+    assert NO_SESSION.principal == ANONYMOUS == Principal.parse("User:ANONYMOUS")

@@ -10,10 +10,10 @@ from typing import Any
 from kio.index import load_request_schema, load_response_schema
 from kio.serial import entity_reader, entity_writer
 
-from tierd.storage.batch import encode_batch, walk
+from tierd.storage.batch import encode_batch, iter_batches
 from tierd.storage.records import Record, iter_records
 from tierd.wire.control import _element, _zero
-from tierd.wire.schema import Shape, shapes
+from tierd.wire.schema import FieldSpec, field_specs
 
 T0 = 1_700_000_000_000
 
@@ -158,7 +158,7 @@ def request_frame(key: int, version: int, number: int, /, **fields: Any) -> byte
 def build(schema: Any, fields: dict[str, Any]) -> Any:
     """As `make_response`, for requests; fields that this version lacks are left out."""
     values = {}
-    for shape in shapes(schema):
+    for shape in field_specs(schema):
         if shape.name in fields:
             values[shape.name] = _filled(shape, fields[shape.name])
         else:
@@ -166,7 +166,7 @@ def build(schema: Any, fields: dict[str, Any]) -> Any:
     return schema(**values)
 
 
-def _filled(shape: Shape, value: Any) -> Any:
+def _filled(shape: FieldSpec, value: Any) -> Any:
     def one(item: Any) -> Any:
         return (
             build(shape.entity, item) if shape.entity is not None and isinstance(item, dict) else _element(shape, item)
@@ -184,5 +184,7 @@ def offsets_of(records: bytes | None) -> list[int]:
     """Offsets of all records in what a fetch returned."""
     raw = memoryview(records or b"")
     return [
-        record.offset for at, header in walk(raw) for record in iter_records(raw[at : at + header.size_bytes], header)
+        record.offset
+        for at, header in iter_batches(raw)
+        for record in iter_records(raw[at : at + header.size_bytes], header)
     ]

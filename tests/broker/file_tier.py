@@ -13,7 +13,7 @@ from tierd.remote.view import Claim, ClaimState, RemotePartition, RemoteStatus
 from tierd.storage.header import parse_header
 from tierd.storage.log import Log
 from tierd.storage.records import Record, iter_records
-from tierd.storage.view import EMPTY_SLICE, FileSpan, LogSlice, PartitionView, Seed, TimestampOffset
+from tierd.storage.view import EMPTY_SLICE, FileSpan, LogSeed, LogSlice, PartitionView, TimestampOffset
 
 
 @dataclass
@@ -115,7 +115,7 @@ class FileTier:
         best = max(self._records(part, start, stop), key=lambda record: record.timestamp_ms, default=None)
         return None if best is None else TimestampOffset(best.offset, best.timestamp_ms, 1)
 
-    async def seed(self, part: PartitionId) -> Seed:
+    async def seed(self, part: PartitionId) -> LogSeed:
         raise RemoteUnavailable("no seed here")
 
     async def publish_head(self, part: PartitionId) -> None:

@@ -11,13 +11,13 @@ from broker.file_tier import FileTier
 from tierd.base.clock import Clock, SystemClock
 from tierd.base.disk import Disk
 from tierd.broker.broker import Broker
-from tierd.broker.homes import Home
-from tierd.broker.local_tier import LocalLog
-from tierd.broker.partitions import Partitions
-from tierd.broker.ports import Looker, RemoteTier
+from tierd.broker.homes import DataDir
+from tierd.broker.local_tier import TiererCallbacks
+from tierd.broker.partitions import PartitionManager
+from tierd.broker.ports import BatchValidator, RemoteTier
 from tierd.broker.registry import Registry, settings_for, topic_id_for
 from tierd.config.listeners import Listener
-from tierd.config.model import Remote, Settings
+from tierd.config.model import RemoteSettings, Settings
 from tierd.config.places import HostPort
 from tierd.storage.directory import LogDirectory
 from tierd.storage.disk import PosixDisk
@@ -31,7 +31,7 @@ def settings(root: Path, *, remote: bool = False, **overrides: Any) -> Settings:
         data_dirs=overrides.pop("data_dirs", (root / "data",)),
         state_dir=root / "state",
         listener=Listener(address=HostPort("127.0.0.1", 0)),
-        remote=Remote(url=f"file:{root / 'bucket'}") if remote else Remote(),
+        remote=RemoteSettings(url=f"file:{root / 'bucket'}") if remote else RemoteSettings(),
         **overrides,
     )
 
@@ -44,8 +44,8 @@ class Running:
         self.tier = tier
         self.clock = clock
         self.disk: Disk = PosixDisk()
-        self.unusable: list[Home] = []
-        self.looker: Looker | None = None
+        self.unusable: list[DataDir] = []
+        self.looker: BatchValidator | None = None
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="broker", daemon=True)
         self.problems: list[dict[str, Any]] = []
@@ -74,9 +74,11 @@ class Running:
             for path in self.config.data_dirs
             if path.absolute() not in [home.path for home in self.unusable]
         ]
-        self.partitions = Partitions(self.registry, self.directories, defaults, self.clock, unusable=self.unusable)
+        self.partitions = PartitionManager(
+            self.registry, self.directories, defaults, self.clock, unusable=self.unusable
+        )
         self.partitions.load()
-        self.local = LocalLog(self.partitions, self.clock)
+        self.local = TiererCallbacks(self.partitions, self.clock)
         self.local.tier = self.tier
         epoch = 1 + max((p.log.leader_epoch for p in self.partitions), default=-1)
         remotes = {p.id: r for p in self.partitions if self.tier and (r := self.tier.remote_partition(p.id))}
@@ -141,7 +143,7 @@ def running(
     tier: FileTier | None = None,
     *,
     clock: Clock | None = None,
-    looker: Looker | None = None,
+    looker: BatchValidator | None = None,
     **overrides: Any,
 ) -> Iterator[Running]:
     broker = Running(settings(root, remote=tier is not None, **overrides), tier, clock or SystemClock())

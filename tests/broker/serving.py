@@ -7,12 +7,12 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from kit.clock import FakeClock
-from tierd.broker.connection import Answer, Connection
+from tierd.broker.connection import Connection, HandlerResult
 from tierd.broker.server import Server
 from tierd.config.listeners import Listener
 
 READERS = ThreadPoolExecutor(2)
-Handler = Callable[[memoryview, Connection], Answer]
+Handler = Callable[[memoryview, Connection], HandlerResult]
 
 
 def limited(**given: int) -> Listener:
@@ -64,7 +64,7 @@ async def talking(handler: Handler) -> AsyncIterator[tuple[asyncio.StreamReader,
         yield both
 
 
-def echo(frame: memoryview, connection: Connection) -> Answer:
+def echo(frame: memoryview, connection: Connection) -> HandlerResult:
     return [framed(bytes(frame))]
 
 

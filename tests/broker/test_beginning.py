@@ -12,13 +12,13 @@ from kit.clock import FakeClock
 from kit.logs import SMALL, TP, Place, fill
 from tierd.base.backoff import Backoff
 from tierd.base.errors import RemoteUnavailable
-from tierd.base.exits import Exit, exit_of
+from tierd.base.exits import Exit, exit_code_for
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.broker import local_tier, mending
-from tierd.broker.local_tier import LocalLog
-from tierd.broker.mending import begin_one, is_behind
+from tierd.broker.local_tier import TiererCallbacks
+from tierd.broker.mending import begin_partition, is_behind_remote
 from tierd.broker.partition import Partition
-from tierd.broker.partitions import Partitions
+from tierd.broker.partitions import PartitionManager
 from tierd.broker.registry import Registry
 from tierd.config.resolve import TopicDefaults
 from tierd.config.topic import TopicSettings
@@ -27,7 +27,7 @@ from tierd.storage.checkpoints import parse_checkpoint
 from tierd.storage.epochs import encode_epochs
 from tierd.storage.names import LOG_START_CHECKPOINT
 from tierd.storage.snapshot import encode_snapshot
-from tierd.storage.view import PartitionView, Seed
+from tierd.storage.view import LogSeed, PartitionView
 
 TOPIC = Uuid(b"t" * 16)
 
@@ -47,14 +47,14 @@ class Tier:
     def remote_partition(self, part: PartitionId) -> RemotePartition:
         return RemotePartition(id=part, start=0, copied_to=100, log_start=0, size_bytes=5, leader_epoch=None)
 
-    async def seed(self, part: PartitionId) -> Seed:
+    async def seed(self, part: PartitionId) -> LogSeed:
         self.seeds.append(part.partition)
         if self.gate is not None:
             await self.gate.wait()
         self.fails -= 1
         if self.away or self.fails >= 0:
             raise RemoteUnavailable("S3 503")
-        return Seed(snapshot=encode_snapshot([]), leader_epochs=encode_epochs([]))
+        return LogSeed(snapshot=encode_snapshot([]), leader_epochs=encode_epochs([]))
 
     def partition_changed(self, view: PartitionView) -> None:
         """Nobody asks."""
@@ -66,19 +66,19 @@ def test_a_partition_behind_a_bucket_that_is_away_says_so_and_begins_once_it_ans
     partition = Partition(logged, PartitionId(TOPIC, 0), internal=False)
     tier = Tier()
     partition.remote = tier.remote_partition(partition.id)
-    assert is_behind(partition)
+    assert is_behind_remote(partition)
 
     async def begin() -> None:
-        await begin_one(partition, 3, tier, over=False, start_known=True)  # type: ignore[arg-type]
+        await begin_partition(partition, 3, tier, over=False, start_known=True)  # type: ignore[arg-type]
 
     with pytest.raises(RemoteUnavailable, match=r"t-0: the local log is behind the bucket.*start again when") as caught:
         asyncio.run(begin())
-    assert exit_of(caught.value) is Exit.BUCKET_SILENT
+    assert exit_code_for(caught.value) is Exit.BUCKET_SILENT
     assert logged.log_end == 0
     tier.away = False
     asyncio.run(begin())
     assert (logged.log_end, logged.leader_epoch) == (100, 3)
-    assert not is_behind(partition)
+    assert not is_behind_remote(partition)
     directory.close(clean=True)
 
 
@@ -90,10 +90,10 @@ def test_only_a_disk_that_has_lost_something_is_warned_about(
     directory = Place(tmp_path).open()
     logged = directory.create(TopicPartition("t", 0), TOPIC, TopicSettings())
     partition, tier = Partition(logged, PartitionId(TOPIC, 0), internal=False), Tier()
-    tier.away, partition.taken = False, taken
+    tier.away, partition.restored = False, taken
     partition.remote = tier.remote_partition(partition.id)
     with caplog.at_level(logging.WARNING):
-        asyncio.run(begin_one(partition, 3, tier, over=False, start_known=False))  # type: ignore[arg-type]
+        asyncio.run(begin_partition(partition, 3, tier, over=False, start_known=False))  # type: ignore[arg-type]
     told = ["the local log is behind the bucket", "log start was lost, taken from the bucket"]
     assert [one.message for one in caplog.records] == ([] if taken else told)
     assert (logged.log_start, logged.log_end, directory.set_aside.count) == (0, 100, 0)
@@ -110,7 +110,7 @@ def test_offsets_of_records_that_were_deleted_before_they_were_copied_are_not_gi
     partition, tier = Partition(logged, PartitionId(TOPIC, 0), internal=False), Tier()
     tier.away = False
     partition.remote = replace(tier.remote_partition(partition.id), copied_to=copied_to, log_start=120)
-    asyncio.run(begin_one(partition, 3, tier, over=False, start_known=False))  # type: ignore[arg-type]
+    asyncio.run(begin_partition(partition, 3, tier, over=False, start_known=False))  # type: ignore[arg-type]
     assert (logged.log_start, logged.log_end) == (120, 120)
     directory.close(clean=True)
 
@@ -134,7 +134,7 @@ def test_a_log_start_that_was_lost_is_not_listed_before_the_bucket_was_asked(tmp
     directory = place.open()
     logged = directory.logs[TP]
     partition = Partition(logged, PartitionId(logged.topic_id, 0), internal=False)
-    asyncio.run(begin_one(partition, 3, None, over=False, start_known=False))
+    asyncio.run(begin_partition(partition, 3, None, over=False, start_known=False))
     assert logged.log_start == logged.local_start == start
     directory.write_checkpoints()
     assert parse_checkpoint(listing.read_bytes()) == {TP: start}
@@ -142,31 +142,31 @@ def test_a_log_start_that_was_lost_is_not_listed_before_the_bucket_was_asked(tmp
 
 
 @pytest.fixture
-def two(tmp_path: Path) -> Iterator[Partitions]:
+def two(tmp_path: Path) -> Iterator[PartitionManager]:
     """Two empty partitions of a topic, of which the bucket has 100 records each."""
     directory = Place(tmp_path).open()
     for number in range(2):
         directory.create(TopicPartition("t", number), TOPIC, TopicSettings())
     registry = Registry.open(tmp_path / "registry.sqlite")
-    partitions = Partitions(registry, [directory], TopicDefaults(tiering=True), FakeClock())
+    partitions = PartitionManager(registry, [directory], TopicDefaults(tiering=True), FakeClock())
     partitions.load()
     yield partitions
     directory.close(clean=True)
     registry.close()
 
 
-def _ends(partitions: Partitions) -> list[int]:
+def _ends(partitions: PartitionManager) -> list[int]:
     return [partition.log.log_end for partition in partitions]
 
 
 @pytest.fixture
 def soon(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(local_tier, "BACKOFF", Backoff(10, 10_000))
-    monkeypatch.setattr(mending, "SEED_AGAIN_S", (0.01, 0.01))
+    monkeypatch.setattr(mending, "SEED_RETRY_DELAYS_S", (0.01, 0.01))
 
 
-def test_one_failed_look_keeps_neither_the_start_nor_the_other_partitions(two: Partitions, soon: None) -> None:
-    tier, local = Tier(), LocalLog(two, FakeClock())
+def test_one_failed_look_keeps_neither_the_start_nor_the_other_partitions(two: PartitionManager, soon: None) -> None:
+    tier, local = Tier(), TiererCallbacks(two, FakeClock())
     tier.away, tier.fails = False, 2
     local.tier = tier  # type: ignore[assignment]
     remotes = {partition.id: tier.remote_partition(partition.id) for partition in two}
@@ -180,7 +180,7 @@ def test_one_failed_look_keeps_neither_the_start_nor_the_other_partitions(two: P
         begun: list[asyncio.Event] = []
         for partition in two:
             begun.append(asyncio.Event())
-            partition.wait(begun[-1].set)
+            partition.add_waiter(begun[-1].set)
         await asyncio.wait_for(begun[1].wait(), 30)
         assert two.waiting == {PartitionId(TOPIC, 0)}, "one that fails holds up no other"
         await asyncio.wait_for(begun[0].wait(), 30)
@@ -192,7 +192,7 @@ def test_one_failed_look_keeps_neither_the_start_nor_the_other_partitions(two: P
 
 @pytest.mark.parametrize("failures", [2, 3])
 def test_a_take_over_asks_again_for_a_while_and_shows_nothing_meanwhile(
-    two: Partitions, soon: None, failures: int
+    two: PartitionManager, soon: None, failures: int
 ) -> None:
     tier = Tier()
     tier.away, tier.fails = False, failures
@@ -209,7 +209,7 @@ def test_a_take_over_asks_again_for_a_while_and_shows_nothing_meanwhile(
             asyncio.run(run())
 
 
-def test_a_claim_that_comes_while_partitions_begin_makes_none_begin_twice(two: Partitions) -> None:
+def test_a_claim_that_comes_while_partitions_begin_makes_none_begin_twice(two: PartitionManager) -> None:
     tier = Tier()
     tier.away = False
     remotes = {partition.id: tier.remote_partition(partition.id) for partition in two}

@@ -13,7 +13,7 @@ from kit.keyed import History
 from kit.logs import Place
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
-from tierd.broker.cleaning import Cleaning, CleaningLimits
+from tierd.broker.cleaning import CleanerLimits, LogCleaner
 from tierd.broker.counters import Counters
 from tierd.broker.partition import Partition
 from tierd.config.topic import TopicSettings
@@ -91,13 +91,13 @@ class Bench:
         self.worker, self.counters, self.tier = ThreadWorker(), Counters(), tier
         self.changed: list[Partition] = []
         self._until: Callable[[], bool] = lambda: False
-        self.cleaning = Cleaning(
+        self.cleaning = LogCleaner(
             self,  # type: ignore[arg-type]
             self.worker,
             tier,  # type: ignore[arg-type]
             self.clock,
             self.counters,
-            CleaningLimits(memory_bytes=1 << 20, reserve_bytes=0, backoff_ms=10),
+            CleanerLimits(memory_bytes=1 << 20, reserve_bytes=0, backoff_ms=10),
             changed=self.changed.append,
         )
 

@@ -13,7 +13,7 @@ import pytest
 from broker.serving import READERS, answer_of, client, echo, framed, limited, run, serving
 from kit.clock import FakeClock
 from tierd.broker import server
-from tierd.broker.connection import Answer, Connection
+from tierd.broker.connection import Connection, HandlerResult
 from tierd.broker.sending import Reply
 from tierd.broker.server import Server
 
@@ -41,7 +41,7 @@ def test_a_waiting_request_holds_back_the_ones_behind_it() -> None:
             await let_go.wait()
             return [framed(body)]
 
-        def handler(frame: memoryview, connection: Connection) -> Answer:
+        def handler(frame: memoryview, connection: Connection) -> HandlerResult:
             body = bytes(frame)
             seen.append(body)
             return later(body) if body == b"wait" else [framed(body)]
@@ -97,7 +97,7 @@ def test_a_request_that_somebody_else_cancels_leaves_no_client_waiting() -> None
 
 def test_no_answer_means_none(tmp_path: Path) -> None:
     async def scenario() -> None:
-        def handler(frame: memoryview, connection: Connection) -> Answer:
+        def handler(frame: memoryview, connection: Connection) -> HandlerResult:
             return None if bytes(frame) == b"quiet" else echo(frame, connection)
 
         async with serving(handler) as (_, host, port), client(host, port) as (reader, writer):
@@ -137,7 +137,7 @@ def test_large_requests_share_the_buffer_limit_and_all_get_through() -> None:
         body = b"x" * 3_000_000
         most = 0
 
-        def measured(frame: memoryview, connection: Connection) -> Answer:
+        def measured(frame: memoryview, connection: Connection) -> HandlerResult:
             nonlocal most
             most = max(most, served.buffered_bytes)
             return [framed(b"%d" % len(frame))]
@@ -155,7 +155,7 @@ def test_large_requests_share_the_buffer_limit_and_all_get_through() -> None:
             while served.connections:
                 await asyncio.sleep(0)
             assert served.buffered_bytes == 0
-            assert most <= served.room.bound_bytes <= 5_000_000
+            assert most <= served.memory_pool.bound_bytes <= 5_000_000
 
     run(scenario())
 
@@ -243,7 +243,7 @@ def test_a_bug_in_a_handler_costs_the_connection_and_is_reported() -> None:
         reported: list[dict[str, Any]] = []
         asyncio.get_running_loop().set_exception_handler(lambda loop, context: reported.append(context))
 
-        def handler(frame: memoryview, connection: Connection) -> Answer:
+        def handler(frame: memoryview, connection: Connection) -> HandlerResult:
             raise ZeroDivisionError("bug")
 
         async def soon() -> Reply:

@@ -10,7 +10,7 @@ from broker.client import Client
 from broker.running import Running, running
 from kit import traffic
 from tierd.broker.groups.codec import decode_group, decode_key
-from tierd.broker.groups.model import StoredGroup
+from tierd.broker.groups.model import GroupRecord
 from tierd.broker.groups.ports import OFFSETS_TOPIC
 from tierd.storage.records import iter_records
 from tierd.wire.api import ApiKey
@@ -23,7 +23,7 @@ def broker(tmp_path: Path) -> Iterator[Running]:
         yield started
 
 
-def stored_groups(broker: Running) -> list[StoredGroup]:
+def stored_groups(broker: Running) -> list[GroupRecord]:
     log = broker.log(OFFSETS_TOPIC)
     records = [
         record for header, raw in broker.call(lambda: list(log.batches())) for record in iter_records(raw, header)

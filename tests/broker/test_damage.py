@@ -9,16 +9,16 @@ from broker.client import Client
 from broker.running import Running, running
 from tierd.broker.groups.codec import CommitKey, encode_commit_key
 from tierd.broker.groups.ports import OFFSETS_TOPIC
-from tierd.broker.problems import Kind, problems
+from tierd.broker.problems import ProblemKind, list_problems
 from tierd.broker.transactions.codec import encode_key
 from tierd.broker.transactions.ports import STATE_TOPIC
-from tierd.config.coordination import Transactions
+from tierd.config.coordination import TransactionSettings
 from tierd.storage.batch import encode_batch
 from tierd.storage.records import Record
 from tierd.wire.api import ApiKey
 
 NOT_NOW = 15
-ONE: dict[str, Any] = {"offsets_topic_partitions": 1, "transactions": Transactions(topic_partitions=1)}
+ONE: dict[str, Any] = {"offsets_topic_partitions": 1, "transactions": TransactionSettings(topic_partitions=1)}
 
 
 def init(client: Client, name: str) -> int:
@@ -55,8 +55,8 @@ def put(root: Path, topic: str, key: bytes, value: bytes) -> int:
 
 
 def wrong(broker: Running) -> list[str]:
-    found = broker.call(lambda: problems(broker.partitions))
-    assert {problem.kind for problem in found} <= {Kind.UNREADABLE}
+    found = broker.call(lambda: list_problems(broker.partitions))
+    assert {problem.kind for problem in found} <= {ProblemKind.UNREADABLE}
     return [str(problem) for problem in found]
 
 

@@ -15,8 +15,8 @@ from kit.failing_disk import FailingDisk
 from tierd.base.clock import SystemClock
 from tierd.base.errors import StartRefused
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
-from tierd.broker.homes import NoDirectoryLeft, unusable
-from tierd.broker.partitions import Partitions
+from tierd.broker.homes import NoDirectoryLeft, unusable_data_dir
+from tierd.broker.partitions import PartitionManager
 from tierd.broker.registry import Registry, settings_for
 from tierd.config.resolve import TopicDefaults
 from tierd.storage.directory import LogDirectory
@@ -33,12 +33,12 @@ class Broker(Running):
         super().__init__(settings(root, data_dirs=(root / "a", root / "b")), None, SystemClock())
         self.faults = self.disk = FailingDisk()
         if without is not None:
-            self.unusable = [unusable(without, None, "no such disk")]
+            self.unusable = [unusable_data_dir(without, None, "no such disk")]
 
     def places(self) -> dict[str, str]:
         """Partition -> name of its directory."""
         return self.call(
-            lambda: {str(p): self.partitions.homes.of(p.log).path.name for p in sorted(self.partitions, key=str)}
+            lambda: {str(p): self.partitions.data_dirs.of(p.log).path.name for p in sorted(self.partitions, key=str)}
         )
 
     def in_directory(self, name: str) -> list[int]:
@@ -156,7 +156,7 @@ def test_a_read_that_fails_counts(broker: Broker, client: Client) -> None:
     partition = broker.partitions.get("t", ours)
     assert partition is not None
     error = OSError(errno.EIO, "Input/output error")
-    broker.call(lambda: broker.partitions.note(partition, error))
+    broker.call(lambda: broker.partitions.check_disk_error(partition, error))
     broker.call(lambda: None)
     assert client.fetch("t", 0, ours).error_code == ErrorCode.KAFKA_STORAGE_ERROR
 
@@ -260,7 +260,7 @@ def test_a_partition_in_two_directories_is_refused_with_both_named(tmp_path: Pat
     for directory in both:
         directory.create(TopicPartition("t", 0), topic, layers.resolve("t"))
     with pytest.raises(StartRefused, match=r"t-0 is in .*/a and in .*/b"):
-        Partitions(registry, both, layers, FakeClock()).load()
+        PartitionManager(registry, both, layers, FakeClock()).load()
     for directory in both:
         directory.close(clean=False)
     registry.close()

@@ -314,7 +314,7 @@ def test_who_leaves_while_the_disk_is_waited_for_takes_no_answer_from_others(tmp
     broker.start()
     rows = [{"partition_index": 0, "committed_offset": 0, "committed_metadata": None}]
     asked = {"group_id": "g", "generation_id_or_member_epoch": -1, "topics": [{"name": "t", "partitions": rows}]}
-    waiting = broker.broker.parts.offsets._unsettled
+    waiting = broker.broker.components.offsets._unsettled
     with Client(broker.address) as stays:
         stays.create("t")
         assert stays.call(8, 8, **asked).topics[0].partitions[0].error_code == 0
@@ -336,7 +336,7 @@ def test_what_is_not_on_the_disk_yet_is_read_all_the_same_once_it_is(tmp_path: P
     broker = Running(settings(tmp_path, topics=durable, offsets_topic_partitions=1), None, FakeClock())
     broker.disk = disk
     broker.start()
-    topic = broker.broker.parts.offsets
+    topic = broker.broker.components.offsets
     broker.run(topic.ensure())
     disk.open_door.clear()
     broker.call(lambda: topic.append(0, batch()))

@@ -14,7 +14,7 @@ import pytest
 from broker.client import Client, batch, request_frame
 from broker.file_tier import FileTier
 from broker.running import Running, running
-from tierd.base.session import NOBODY
+from tierd.base.session import NO_SESSION
 from tierd.storage.view import LogSlice
 from tierd.wire.header import parse_request_header
 
@@ -56,7 +56,7 @@ def frame_of(offset: int, **fields: Any) -> memoryview:
 
 def usual(broker: Running, frame: memoryview, connection: Any) -> Any:
     header, position = parse_request_header(frame)
-    return broker.broker.parts.fetch(header, frame, position, connection)
+    return broker.broker.components.fetch(header, frame, position, connection)
 
 
 def shown(reply: Any) -> Any:
@@ -98,16 +98,16 @@ def test_both_ways_answer_alike(served: Running, seed: int) -> None:
         short = 0
         for _ in range(15):
             end = served.log("t").log_end
-            kind, connection = asked(dice, served), SimpleNamespace(fetched=None, session=NOBODY)
+            kind, connection = asked(dice, served), SimpleNamespace(fetched=None, session=NO_SESSION)
             shown(usual(served, frame_of(0, **kind), connection))
             for number in range(20):
                 frame = frame_of(
                     dice.choice([-1, 0, end - 1, end, end + 1, dice.randrange(end)]), **kind, number=number
                 )
-                again = None if connection.fetched is None else shown(connection.fetched.answer(frame, NOBODY))
+                again = None if connection.fetched is None else shown(connection.fetched.answer(frame, NO_SESSION))
                 if again is not None:
                     short += 1
-                    assert again == shown(usual(served, frame, SimpleNamespace(fetched=None, session=NOBODY)))
+                    assert again == shown(usual(served, frame, SimpleNamespace(fetched=None, session=NO_SESSION)))
         return short
 
     assert served.call(compare) > 0
@@ -115,7 +115,7 @@ def test_both_ways_answer_alike(served: Running, seed: int) -> None:
 
 def test_another_request_takes_the_usual_way(served: Running) -> None:
     def declined() -> list[bool]:
-        connection = SimpleNamespace(fetched=None, session=NOBODY)
+        connection = SimpleNamespace(fetched=None, session=NO_SESSION)
         first = frame_of(0, topic="u")
         shown(usual(served, first, connection))
         others = [
@@ -129,8 +129,8 @@ def test_another_request_takes_the_usual_way(served: Running) -> None:
             first[:-1],
             first[:40],
         ]
-        assert shown(connection.fetched.answer(first, NOBODY)) is not None
-        return [connection.fetched.answer(other, NOBODY) is None for other in others]
+        assert shown(connection.fetched.answer(first, NO_SESSION)) is not None
+        return [connection.fetched.answer(other, NO_SESSION) is None for other in others]
 
     assert all(served.call(declined))
 
@@ -138,17 +138,17 @@ def test_another_request_takes_the_usual_way(served: Running) -> None:
 def test_2_000_mutations_agree_or_are_declined(served: Running) -> None:
     def compare() -> int:
         dice, short = random.Random(5), 0
-        connection = SimpleNamespace(fetched=None, session=NOBODY)
+        connection = SimpleNamespace(fetched=None, session=NO_SESSION)
         whole = frame_of(3, topic="u")
         shown(usual(served, whole, connection))
         for _ in range(2_000):
             mutated = memoryview(bytearray(whole))
             for _ in range(dice.randint(1, 2)):
                 mutated[dice.randrange(len(mutated))] = dice.choice([0, 0x7F, 0x80, 0xFF, dice.randrange(256)])
-            again = shown(connection.fetched.answer(mutated, NOBODY))
+            again = shown(connection.fetched.answer(mutated, NO_SESSION))
             if again is not None:
                 short += 1
-                assert again == shown(usual(served, mutated, SimpleNamespace(fetched=None, session=NOBODY)))
+                assert again == shown(usual(served, mutated, SimpleNamespace(fetched=None, session=NO_SESSION)))
         return short
 
     assert served.call(compare) > 0

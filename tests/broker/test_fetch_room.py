@@ -7,7 +7,7 @@ import pytest
 
 from broker.client import Client, batch
 from broker.running import running
-from tierd.broker.fetch_room import FetchRoom
+from tierd.broker.fetch_room import LargeFetchLimiter
 
 PARTS = 120
 """More than are looked at in a turn."""
@@ -16,7 +16,7 @@ HOUR_MS = 3_600_000
 
 def test_who_waits_longest_makes_room() -> None:
     async def scenario() -> None:
-        room = FetchRoom(100)
+        room = LargeFetchLimiter(100)
         asked: list[str] = []
 
         async def one(name: str, rows: int) -> None:
@@ -26,19 +26,19 @@ def test_who_waits_longest_makes_room() -> None:
                 asked.append(name)
                 over.set()
 
-            await room.enter(rows)
+            await room.acquire(rows)
             assert room.rows <= 100
-            room.idle(answer)
+            room.mark_idle(answer)
             await over.wait()
-            room.busy(answer)
-            room.leave(rows)
+            room.mark_busy(answer)
+            room.release(rows)
 
         async with asyncio.TaskGroup() as group:
             for name in ("a", "b", "c", "d"):
                 group.create_task(one(name, 50))
             while "b" not in asked:
                 await asyncio.sleep(0)
-            await room.free(100)
+            await room.wait_for_capacity(100)
         assert list(dict.fromkeys(asked)) == ["a", "b", "c", "d"]
         assert room.rows == 0
 
@@ -47,12 +47,12 @@ def test_who_waits_longest_makes_room() -> None:
 
 def test_a_request_larger_than_all_comes_in_alone() -> None:
     async def scenario() -> None:
-        room = FetchRoom(100)
-        await room.enter(70)
-        larger = asyncio.create_task(room.enter(1000))
+        room = LargeFetchLimiter(100)
+        await room.acquire(70)
+        larger = asyncio.create_task(room.acquire(1000))
         await asyncio.sleep(0)
         assert room.rows == 70
-        room.leave(70)
+        room.release(70)
         await larger
         assert room.rows == 1000
 
@@ -60,12 +60,12 @@ def test_a_request_larger_than_all_comes_in_alone() -> None:
 
 
 def test_a_client_that_is_gone_gives_its_room_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tierd.broker.fetch.FetchRoom", lambda: FetchRoom(PARTS + 1))
+    monkeypatch.setattr("tierd.broker.fetch.LargeFetchLimiter", lambda: LargeFetchLimiter(PARTS + 1))
     with running(tmp_path) as broker, Client(broker.address) as client:
         client.create("t", PARTS)
         wanted = [("t", number, 0, 1 << 20) for number in range(PARTS)]
         with Client(broker.address) as first, Client(broker.address) as second:
-            room = broker.broker.parts.fetch.room
+            room = broker.broker.components.fetch.limiter
             first.send_fetch(wanted, max_wait=HOUR_MS)
             while broker.call(lambda: room.rows) == 0:
                 pass

@@ -9,7 +9,7 @@ from broker.client import Client, batch
 from broker.running import Running
 from kit.clock import FakeClock
 from tierd.broker import fetch_sessions
-from tierd.broker.fetch_sessions import EVICT_AFTER_MS, FetchSessions
+from tierd.broker.fetch_sessions import EVICT_AFTER_MS, FetchSessionCache
 from tierd.wire.errors import ErrorCode
 from tierd.wire.fetch import FetchPartition, FetchRequest, PartitionFetched
 
@@ -34,16 +34,18 @@ def told(high: int = 5, start: int = 0, error: int = 0, length: int = 0, index: 
     return PartitionFetched(index, error, high, high, start, None, length)
 
 
-def make(sessions: FetchSessions, partitions: int = 1, *, replica: int | None = None, version: int = BY_NAME) -> int:
+def make(
+    sessions: FetchSessionCache, partitions: int = 1, *, replica: int | None = None, version: int = BY_NAME
+) -> int:
     asked = request(wanted={"t": list(range(partitions))}, replica=replica)
-    assert sessions.open(version, asked).makes
-    return sessions.make(version, asked, {("t", n): told(index=n) for n in range(partitions)})
+    assert sessions.open(version, asked).creates_session
+    return sessions.create(version, asked, {("t", n): told(index=n) for n in range(partitions)})
 
 
 def test_a_session_keeps_no_name_that_no_topic_has() -> None:
-    sessions = FetchSessions(FakeClock(), 10, {})
+    sessions = FetchSessionCache(FakeClock(), 10, {})
     asked = request(wanted={"t" * 250: [0]})
-    assert sessions.make(BY_NAME, asked, {("t" * 250, 0): told()}) == 0
+    assert sessions.create(BY_NAME, asked, {("t" * 250, 0): told()}) == 0
     made = make(sessions)
     assert sessions.open(BY_NAME, request(made, 1, wanted={"t" * 249: [0]})).error == ErrorCode.NONE
     assert sessions.open(BY_NAME, request(made, 2, wanted={"t" * 250: [0]})).error == (
@@ -53,7 +55,7 @@ def test_a_session_keeps_no_name_that_no_topic_has() -> None:
 
 
 def test_a_session_goes_on_with_each_epoch_and_no_other() -> None:
-    sessions = FetchSessions(FakeClock(), 10, {})
+    sessions = FetchSessionCache(FakeClock(), 10, {})
     made = make(sessions, 2)
     assert made > 0
     for epoch in (1, 2, 3):
@@ -68,7 +70,7 @@ def test_a_session_goes_on_with_each_epoch_and_no_other() -> None:
 
 
 def test_the_epoch_begins_again_at_1() -> None:
-    sessions = FetchSessions(FakeClock(), 10, {})
+    sessions = FetchSessionCache(FakeClock(), 10, {})
     made = make(sessions)
     session = sessions.open(BY_NAME, request(made, 1)).session
     assert session is not None
@@ -79,22 +81,22 @@ def test_the_epoch_begins_again_at_1() -> None:
 
 @pytest.mark.parametrize("epoch", [0, -1])
 def test_a_full_request_ends_the_session_that_it_names(epoch: int) -> None:
-    sessions = FetchSessions(FakeClock(), 10, {})
+    sessions = FetchSessionCache(FakeClock(), 10, {})
     made = make(sessions, 3)
     asked = sessions.open(BY_NAME, request(made, epoch, {"t": [0]}))
-    assert (asked.session, asked.makes, asked.error) == (None, epoch == 0, 0)
+    assert (asked.session, asked.creates_session, asked.error) == (None, epoch == 0, 0)
     assert (len(sessions), sessions.partitions) == (0, 0)
 
 
 def test_old_versions_and_the_final_epoch_have_none() -> None:
-    sessions = FetchSessions(FakeClock(), 10, {})
+    sessions = FetchSessionCache(FakeClock(), 10, {})
     for version, epoch in ((6, 0), (6, 5), (12, -1)):
         asked = sessions.open(version, request(0, epoch, {"t": [0]}))
-        assert (asked.session, asked.makes, asked.error) == (None, False, 0)
+        assert (asked.session, asked.creates_session, asked.error) == (None, False, 0)
 
 
 def test_partitions_come_change_and_are_forgotten() -> None:
-    sessions = FetchSessions(FakeClock(), 10, {})
+    sessions = FetchSessionCache(FakeClock(), 10, {})
     made = make(sessions, 2)
     asked = sessions.open(BY_NAME, request(made, 1, {"u": [7], "t": [1]}, {"t": [0], "none": [3]}, offset=9))
     assert asked.request.topics == [("t", [FetchPartition(1, 9, 100)]), ("u", [FetchPartition(7, 9, 100)])]
@@ -105,34 +107,34 @@ def test_partitions_come_change_and_are_forgotten() -> None:
 
 
 def test_only_what_has_changed_is_told() -> None:
-    sessions = FetchSessions(FakeClock(), 10, {})
+    sessions = FetchSessionCache(FakeClock(), 10, {})
     made = make(sessions, 2)
     session = sessions.open(BY_NAME, request(made, 1)).session
     assert session is not None
-    assert not session.note("t", told())
-    assert session.note("t", told(high=6))
-    assert not session.note("t", told(high=6))
-    assert session.note("t", told(high=6, start=1))
-    assert session.note("t", told(high=6, start=1, length=10))
-    assert not session.note("t", told(high=6, start=1))
+    assert not session.update_sent("t", told())
+    assert session.update_sent("t", told(high=6))
+    assert not session.update_sent("t", told(high=6))
+    assert session.update_sent("t", told(high=6, start=1))
+    assert session.update_sent("t", told(high=6, start=1, length=10))
+    assert not session.update_sent("t", told(high=6, start=1))
     broken = PartitionFetched(0, 3)
-    assert [session.note("t", broken) for _ in range(2)] == [True, True]
-    assert session.note("t", told(high=6, start=1)), "told again after an error"
-    assert not session.note("t", told(index=1))
+    assert [session.update_sent("t", broken) for _ in range(2)] == [True, True]
+    assert session.update_sent("t", told(high=6, start=1)), "told again after an error"
+    assert not session.update_sent("t", told(index=1))
 
 
 def test_who_got_records_comes_last() -> None:
-    sessions = FetchSessions(FakeClock(), 10, {})
+    sessions = FetchSessionCache(FakeClock(), 10, {})
     made = make(sessions, 3)
     session = sessions.open(BY_NAME, request(made, 1)).session
     assert session is not None
-    session.note("t", told(index=0, length=5))
+    session.update_sent("t", told(index=0, length=5))
     assert [index for _, index in session.partitions] == [1, 2, 0]
 
 
 def test_nobody_goes_for_a_session_that_is_no_larger() -> None:
     clock = FakeClock()
-    sessions = FetchSessions(clock, 2, {})
+    sessions = FetchSessionCache(clock, 2, {})
     first, second = make(sessions, 3), make(sessions, 5)
     assert make(sessions, 50) == 0, "both are young"
     for epoch in (1, 2):
@@ -149,7 +151,7 @@ def test_nobody_goes_for_a_session_that_is_no_larger() -> None:
 
 def test_a_session_that_nobody_uses_makes_room_for_any() -> None:
     clock = FakeClock()
-    sessions = FetchSessions(clock, 1, {})
+    sessions = FetchSessionCache(clock, 1, {})
     first = make(sessions, 9)
     clock.advance(EVICT_AFTER_MS)
     assert make(sessions, 9) == 0
@@ -160,7 +162,7 @@ def test_a_session_that_nobody_uses_makes_room_for_any() -> None:
 
 def test_followers_take_the_place_of_consumers_and_not_the_other_way_round() -> None:
     clock = FakeClock()
-    sessions = FetchSessions(clock, 1, {})
+    sessions = FetchSessionCache(clock, 1, {})
     make(sessions, 9)
     follower = make(sessions, 1, replica=2)
     assert follower
@@ -174,18 +176,18 @@ def test_followers_take_the_place_of_consumers_and_not_the_other_way_round() -> 
 
 
 def test_what_a_full_request_forgets_was_not_there() -> None:
-    sessions = FetchSessions(FakeClock(), 1, {})
+    sessions = FetchSessionCache(FakeClock(), 1, {})
     asked = request(wanted={"t": [0, 1]}, forgotten={"t": [1]})
-    made = sessions.make(BY_NAME, asked, {("t", n): told(index=n) for n in range(2)})
+    made = sessions.create(BY_NAME, asked, {("t", n): told(index=n) for n in range(2)})
     assert sessions.open(BY_NAME, request(made, 1)).request.topics == asked.topics
 
 
 def test_without_slots_there_are_no_sessions() -> None:
-    assert make(FetchSessions(FakeClock(), 0, {})) == 0
+    assert make(FetchSessionCache(FakeClock(), 0, {})) == 0
 
 
 def test_partitions_of_all_sessions_are_bounded() -> None:
-    sessions = FetchSessions(FakeClock(), 100, {}, max_partitions=10)
+    sessions = FetchSessionCache(FakeClock(), 100, {}, max_partitions=10)
     assert make(sessions, 11) == 0
     first, second = make(sessions, 6), make(sessions, 4)
     assert first
@@ -199,7 +201,7 @@ def test_partitions_of_all_sessions_are_bounded() -> None:
 
 def test_counts_hold_whatever_comes() -> None:
     dice, clock = random.Random(3), FakeClock()
-    sessions = FetchSessions(clock, 5, {}, max_partitions=40)
+    sessions = FetchSessionCache(clock, 5, {}, max_partitions=40)
     known: list[int] = []
     for _ in range(3000):
         clock.advance(dice.randrange(30_000))
@@ -345,4 +347,4 @@ def test_records_by_topic_id(broker: Running, client: Client) -> None:
 
 
 def test_the_bound_of_partitions_is_no_more_than_is_said() -> None:
-    assert fetch_sessions.MOST_PARTITIONS * 500 <= 25_000_000
+    assert fetch_sessions.MAX_CACHED_PARTITIONS * 500 <= 25_000_000

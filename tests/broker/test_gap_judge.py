@@ -13,13 +13,13 @@ from kit.logs import SMALL, TP, Place, fill, slice_bytes
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId
 from tierd.broker import gap_judge
-from tierd.broker.mending import begin_one, let_wait
+from tierd.broker.mending import begin_partition, defer_startup
 from tierd.broker.partition import Partition
-from tierd.broker.problems import Kind, gap_problems, lost_for_good
+from tierd.broker.problems import ProblemKind, gap_problems, permanent_gaps
 from tierd.remote.view import RemotePartition
-from tierd.storage.errors import Repairing
+from tierd.storage.errors import RepairInProgress
 from tierd.storage.names import CLEAN_SHUTDOWN, RECOVERY_POINT_CHECKPOINT, Suffix, segment_file
-from tierd.storage.repairs import Repair
+from tierd.storage.repairs import RepairTask
 from tierd.storage.view import PartitionView
 
 TIERED = replace(SMALL, remote_storage_enable=True)
@@ -74,7 +74,7 @@ def _torn(root: Path, tier: Tier, work: Work, *, read_again: bool, lost: tuple[G
     )
 
     async def run() -> None:
-        await begin_one(partition, 3, tier, over=False, start_known=True)  # type: ignore[arg-type]
+        await begin_partition(partition, 3, tier, over=False, start_known=True)  # type: ignore[arg-type]
         await asyncio.wait_for(work(partition, (closed[1].next_base - 2, closed[1].next_base)), 30)
 
     asyncio.run(run())
@@ -83,13 +83,13 @@ def _torn(root: Path, tier: Tier, work: Work, *, read_again: bool, lost: tuple[G
 
 async def _until_moved(partition: Partition) -> None:
     moved = asyncio.Event()
-    partition.wait(moved.set)
+    partition.add_waiter(moved.set)
     await moved.wait()
 
 
 @pytest.fixture
 def soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gap_judge, "AGAIN_S", 0.01)
+    monkeypatch.setattr(gap_judge, "RETRY_DELAY_S", 0.01)
 
 
 @pytest.mark.parametrize("read_again", [True, False])
@@ -127,13 +127,13 @@ def test_what_the_bucket_has_lost_too_is_lost(tmp_path: Path, read_again: bool) 
 
 def test_a_segment_that_is_evicted_while_it_is_repaired_leaves_no_gap(tmp_path: Path) -> None:
     async def work(partition: Partition, gap: Gap) -> None:
-        logged, repairs = partition.log, list[Repair]()
+        logged, repairs = partition.log, list[RepairTask]()
         logged._context.repairs.hand_over = repairs.append
         while not logged.found_gaps:
             for repair in repairs[-1:]:  # of its index
                 repair.work()()
                 logged._context.repairs.end(repair)
-            with suppress(Repairing):
+            with suppress(RepairInProgress):
                 slice_bytes(logged, gap[0])
         partition.evict(gap[1])
         await _until_moved(partition)
@@ -174,7 +174,7 @@ def test_what_is_found_while_the_bucket_is_asked_is_asked_for_too(tmp_path: Path
             return await super().whole(part, start, stop)
 
     async def run() -> None:
-        await begin_one(partition, 3, Slow(), over=False, start_known=True)  # type: ignore[arg-type]
+        await begin_partition(partition, 3, Slow(), over=False, start_known=True)  # type: ignore[arg-type]
         assert slice_bytes(logged, first[0]) == b""
         await asyncio.wait_for(_until_moved(partition), 30)
 
@@ -195,7 +195,7 @@ def test_lost_offsets_that_have_left_the_disk_wait_for_nothing(tmp_path: Path, s
             raise RemoteUnavailable("away")
 
     async def run() -> None:
-        await begin_one(partition, 3, Away(), over=False, start_known=True)  # type: ignore[arg-type]
+        await begin_partition(partition, 3, Away(), over=False, start_known=True)  # type: ignore[arg-type]
         assert slice_bytes(logged, first[0]) == b""
         await asyncio.wait_for(_until_moved(partition), 5)
 
@@ -205,7 +205,7 @@ def test_lost_offsets_that_have_left_the_disk_wait_for_nothing(tmp_path: Path, s
 
 def test_nobody_passes_over_lost_offsets_before_the_bucket_has_said_anything(tmp_path: Path) -> None:
     partition, (first, _) = _two_torn(tmp_path)
-    let_wait(partition)
+    defer_startup(partition)
     assert slice_bytes(partition.log, first[0]) == b""
     assert slice_bytes(partition.log, first[0]) == b""
 
@@ -216,7 +216,7 @@ def test_what_no_bucket_has_is_passed_over_at_once(tmp_path: Path) -> None:
     partition.remote = None
 
     async def run() -> None:
-        await begin_one(partition, 3, Tier(), over=False, start_known=True)  # type: ignore[arg-type]
+        await begin_partition(partition, 3, Tier(), over=False, start_known=True)  # type: ignore[arg-type]
         assert slice_bytes(partition.log, first[0])
         assert first in partition.log.gaps
         assert partition.log.found_gaps == ()
@@ -231,9 +231,9 @@ def test_of_two_lost_ranges_side_by_side_the_bucket_gives_the_one_that_it_has(tm
     partition.remote = replace(partition.remote, copied_to=second[0])
 
     async def run() -> None:
-        await begin_one(partition, 3, Tier(), over=False, start_known=True)  # type: ignore[arg-type]
+        await begin_partition(partition, 3, Tier(), over=False, start_known=True)  # type: ignore[arg-type]
         moved = asyncio.Event()
-        partition.wait(moved.set)
+        partition.add_waiter(moved.set)
         assert slice_bytes(logged, second[0]) == b""
         assert slice_bytes(logged, first[0]) == b""
         await asyncio.wait_for(moved.wait(), 30)
@@ -253,7 +253,7 @@ def test_what_nobody_expects_while_a_gap_is_judged_is_heard_of_at_once(tmp_path:
     async def run() -> None:
         heard: asyncio.Future[dict[str, object]] = asyncio.get_running_loop().create_future()
         asyncio.get_running_loop().set_exception_handler(lambda _, context: heard.set_result(context))
-        await begin_one(partition, 3, Broken(), over=False, start_known=True)  # type: ignore[arg-type]
+        await begin_partition(partition, 3, Broken(), over=False, start_known=True)  # type: ignore[arg-type]
         assert slice_bytes(partition.log, first[0]) == b""
         assert isinstance((await asyncio.wait_for(heard, 30))["exception"], ZeroDivisionError)
 
@@ -264,7 +264,7 @@ def test_what_the_readers_of_lost_offsets_wait_for_is_named(tmp_path: Path) -> N
     partition, (first, _) = _two_torn(tmp_path)
 
     async def run() -> None:
-        await begin_one(partition, 3, Tier([False]), over=False, start_known=True)  # type: ignore[arg-type]
+        await begin_partition(partition, 3, Tier([False]), over=False, start_known=True)  # type: ignore[arg-type]
         assert slice_bytes(partition.log, first[0]) == b""
 
     asyncio.run(run())
@@ -272,7 +272,7 @@ def test_what_the_readers_of_lost_offsets_wait_for_is_named(tmp_path: Path) -> N
 
     def told() -> str:
         (one,) = gap_problems(partition)
-        assert one.kind is Kind.UNDECIDED
+        assert one.kind is ProblemKind.UNDECIDED
         return one.detail
 
     assert told().endswith("reads there wait until the bucket is checked")
@@ -284,5 +284,5 @@ def test_what_the_readers_of_lost_offsets_wait_for_is_named(tmp_path: Path) -> N
 
 
 def test_of_joined_gaps_only_what_was_decided_is_lost() -> None:
-    assert list(lost_for_good([(0, 10), (20, 30)], [])) == [(0, 10), (20, 30)]
-    assert list(lost_for_good([(0, 10), (20, 30)], [(8, 10), (2, 4), (20, 30)])) == [(0, 2), (4, 8)]
+    assert list(permanent_gaps([(0, 10), (20, 30)], [])) == [(0, 10), (20, 30)]
+    assert list(permanent_gaps([(0, 10), (20, 30)], [(8, 10), (2, 4), (20, 30)])) == [(0, 2), (4, 8)]

@@ -10,8 +10,8 @@ import pytest
 
 from broker.client import Client
 from broker.running import Running, running
-from tierd.broker.groups.coordinator import Coordinator
-from tierd.config.coordination import Groups
+from tierd.broker.groups.coordinator import GroupCoordinator
+from tierd.config.coordination import GroupSettings
 from tierd.config.topic import MIB
 from tierd.wire.api import ApiKey
 from tierd.wire.errors import ErrorCode
@@ -22,7 +22,7 @@ V3 = 3
 
 
 def started(root: Path, **limits: Any) -> Any:
-    return running(root, offsets_topic_partitions=1, groups=Groups(**limits))
+    return running(root, offsets_topic_partitions=1, groups=GroupSettings(**limits))
 
 
 @pytest.fixture
@@ -31,8 +31,8 @@ def broker(tmp_path: Path) -> Iterator[Running]:
         yield made
 
 
-def coordinator(broker: Running) -> Coordinator:
-    return broker.broker.parts.coordinator
+def coordinator(broker: Running) -> GroupCoordinator:
+    return broker.broker.components.coordinator
 
 
 def asked(group: str = "g", metadata: bytes = b"meta", member_id: str = "", **extra: Any) -> dict[str, Any]:

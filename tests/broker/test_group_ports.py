@@ -9,8 +9,8 @@ from broker.client import Client
 from broker.file_tier import FileTier
 from broker.running import Running, running
 from tierd.base.ids import PartitionId
-from tierd.broker.internal_topic import NotHere
-from tierd.storage.batch import encode_batch, walk
+from tierd.broker.internal_topic import PartitionNotHosted
+from tierd.storage.batch import encode_batch, iter_batches
 from tierd.storage.records import Record
 
 COMMIT, FETCH, FIND = 8, 9, 10
@@ -77,7 +77,7 @@ def test_the_coordinator_of_everything_is_this_node(broker: Running) -> None:
 
 
 def test_replay_gives_every_batch_in_order(broker: Running) -> None:
-    port = broker.broker.parts.coordinator._log
+    port = broker.broker.components.coordinator._log
     assert broker.run(port.ensure()) == 3 == port.count()
     for number in range(50):
         raw = encode_batch([Record(0, 1, b"k", b"v" * 50_000), Record(1, 1, b"k", b"%d" % number)])
@@ -88,9 +88,9 @@ def test_replay_gives_every_batch_in_order(broker: Running) -> None:
 
     pieces = broker.run(all_pieces())
     assert len(pieces) > 1
-    offsets = [header.base_offset for piece in pieces for _, header in walk(piece)]
+    offsets = [header.base_offset for piece in pieces for _, header in iter_batches(piece)]
     assert offsets == list(range(0, 100, 2))
-    with pytest.raises(NotHere):
+    with pytest.raises(PartitionNotHosted):
         broker.call(lambda: port.append(9, pieces[0]))
 
 

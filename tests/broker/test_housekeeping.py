@@ -12,7 +12,7 @@ from kit.clock import FakeClock
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.broker import housekeeping
-from tierd.broker.retention import released
+from tierd.broker.retention import log_start_after_retention
 from tierd.config.topic import TopicSettings
 from tierd.remote.view import RemotePartition
 from tierd.storage.view import PartitionView, SegmentView
@@ -299,7 +299,7 @@ def view(
     ],
 )
 def test_what_retention_releases(given: PartitionView, expected: int) -> None:
-    assert released(given, 1_000_000) == expected
+    assert log_start_after_retention(given, 1_000_000) == expected
 
 
 # What the tierer may ask.

@@ -8,7 +8,7 @@ import pytest
 from broker.client import Client, request_frame
 from broker.running import Running, running
 from tierd.base.session import Session
-from tierd.broker.listings import LONG_ROWS, Listings
+from tierd.broker.listings import LARGE_RESPONSE_ROWS, LargeResponseLimiter
 from tierd.wire.api import ApiKey
 from tierd.wire.control import decode_control
 from tierd.wire.header import parse_request_header
@@ -20,7 +20,7 @@ CLIENTS = 12
 def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
     with running(tmp_path_factory.mktemp("listings")) as broker, Client(broker.address) as client:
         client.create("small", 3)
-        client.create("large", LONG_ROWS + 1)
+        client.create("large", LARGE_RESPONSE_ROWS + 1)
         yield broker
 
 
@@ -28,7 +28,7 @@ def waits(broker: Running, key: ApiKey, version: int, **fields: Any) -> bool:
     frame = memoryview(request_frame(key, version, 1, **fields))[4:]
     header, position = parse_request_header(frame, Session())
     request = decode_control(key, version, frame[position:])
-    return broker.call(lambda: Listings(broker.partitions).turn(header, request)) is not None
+    return broker.call(lambda: LargeResponseLimiter(broker.partitions).semaphore_for(header, request)) is not None
 
 
 def named(*names: str) -> list[dict[str, Any]]:
@@ -58,4 +58,6 @@ def test_all_are_answered(broker: Running) -> None:
         client.send(ApiKey.METADATA, 12, topics=None, allow_auto_topic_creation=False)
     for client in clients:
         with client:
-            assert sum(len(row.partitions) for row in client.answer(ApiKey.METADATA, 12).topics) == LONG_ROWS + 4
+            assert (
+                sum(len(row.partitions) for row in client.answer(ApiKey.METADATA, 12).topics) == LARGE_RESPONSE_ROWS + 4
+            )

@@ -17,15 +17,15 @@ from tierd.base.clock import SystemClock
 from tierd.base.errors import WorkerGone
 from tierd.base.ids import TopicPartition
 from tierd.broker import looking
-from tierd.broker.produce_gate import ProduceGate
-from tierd.broker.transactions.ports import Question
+from tierd.broker.produce_gate import TransactionCheck
+from tierd.broker.transactions.ports import VerificationQuery
 from tierd.storage.batch import encode_batch
 from tierd.storage.compression import Codec
-from tierd.storage.look import SHORT_RECORDS, Look, Verdict, look_at_bytes
+from tierd.storage.look import MAX_INLINE_RECORDS, RecordChecks, ValidationResult, validate_batch_bytes
 from tierd.storage.records import Record
 from tierd.wire.api import ApiKey
 from tierd.wire.errors import ErrorCode
-from tierd.worker.link import WorkerLink
+from tierd.worker.link import WorkerClient
 
 MANY = 300_000
 FUTURE = 4_000_000_000_000
@@ -44,12 +44,12 @@ class Held:
         self.looked = 0
         self.error: Exception | None = None
 
-    async def look(self, batch: memoryview, look: Look) -> Verdict:
+    async def look(self, batch: memoryview, look: RecordChecks) -> ValidationResult:
         self.looked += 1
         await self.may.wait()
         if self.error is not None:
             raise self.error
-        return look_at_bytes(batch, look)
+        return validate_batch_bytes(batch, look)
 
     async def close(self) -> None:
         self.may.set()
@@ -112,10 +112,10 @@ def see_that_others_are_answered(other: Client, one: Client) -> None:
 def test_others_are_answered_while_very_many_records_are_looked_at(
     tmp_path: Path, many: dict[int, bytes], config: dict[str, str], t0: int, error: ErrorCode
 ) -> None:
-    link = WorkerLink(SystemClock())
+    link = WorkerClient(SystemClock())
     with running(tmp_path, looker=link) as broker, Client(broker.address) as one, Client(broker.address) as other:
         one.create("t", **config)
-        one.produce("t", batch(SHORT_RECORDS + 1))  # starts the worker
+        one.produce("t", batch(MAX_INLINE_RECORDS + 1))  # starts the worker
         end = broker.call(lambda: broker.log("t").log_end)
         send_produce(one, "t", many[t0])
         see_that_others_are_answered(other, one)
@@ -143,49 +143,49 @@ def test_others_are_answered_while_a_time_is_looked_up_among_very_many(
 def test_a_partition_takes_batches_in_the_order_in_which_they_came(broker: Running, held: Held) -> None:
     with Client(broker.address) as one, Client(broker.address) as two, Client(broker.address) as three:
         one.create("t", 2, cleanup_policy="compact")
-        send_produce(one, "t", batch(SHORT_RECORDS + 1))
+        send_produce(one, "t", batch(MAX_INLINE_RECORDS + 1))
         wait_until_asked(broker, held)
         send_produce(two, "t", batch(1))
         assert three.produce("t", batch(1), partition=1).base_offset == 0  # another partition waits for nobody
         assert broker.call(lambda: broker.log("t").log_end) == 0
         broker.call(held.may.set)
         assert produced(one).base_offset == 0
-        assert produced(two).base_offset == SHORT_RECORDS + 1
-        assert three.produce("t", batch(1)).base_offset == SHORT_RECORDS + 2
+        assert produced(two).base_offset == MAX_INLINE_RECORDS + 1
+        assert three.produce("t", batch(1)).base_offset == MAX_INLINE_RECORDS + 2
         assert held.looked == 1
 
 
 def test_what_was_received_is_appended_though_its_client_has_gone(broker: Running, held: Held) -> None:
     with Client(broker.address) as client:
         client.create("t", tierd_validate_records="full")
-        send_produce(client, "t", batch(SHORT_RECORDS + 1), acks=0)
+        send_produce(client, "t", batch(MAX_INLINE_RECORDS + 1), acks=0)
         wait_until_asked(broker, held)
     broker.call(held.may.set)
     with Client(broker.address) as client:
-        assert client.produce("t", batch(1)).base_offset == SHORT_RECORDS + 1
+        assert client.produce("t", batch(1)).base_offset == MAX_INLINE_RECORDS + 1
 
 
 def test_a_stop_waits_for_what_was_received(tmp_path: Path) -> None:
     held = Held()
     with running(tmp_path, looker=held) as broker, Client(broker.address) as client:
         client.create("t", tierd_validate_records="full")
-        send_produce(client, "t", batch(SHORT_RECORDS + 1), acks=0)
+        send_produce(client, "t", batch(MAX_INLINE_RECORDS + 1), acks=0)
         wait_until_asked(broker, held)
         stopping = asyncio.run_coroutine_threadsafe(broker.broker.stop(), broker._loop)
         broker.call(held.may.set)
         stopping.result(60)
-        assert broker.log("t").log_end == SHORT_RECORDS + 1
+        assert broker.log("t").log_end == MAX_INLINE_RECORDS + 1
 
 
 def test_a_failure_without_an_answer_closes_the_connection(broker: Running, held: Held) -> None:
     with Client(broker.address) as client:
         client.create("t", cleanup_policy="compact")
-        send_produce(client, "t", keyless(SHORT_RECORDS + 1), acks=0)
+        send_produce(client, "t", keyless(MAX_INLINE_RECORDS + 1), acks=0)
         broker.call(held.may.set)
         assert client.closed()
 
 
-@pytest.mark.parametrize("count", [3, SHORT_RECORDS + 1], ids=["short", "long"])
+@pytest.mark.parametrize("count", [3, MAX_INLINE_RECORDS + 1], ids=["short", "long"])
 def test_refusals_are_the_same_however_many_records(broker: Running, held: Held, count: int) -> None:
     broker.call(held.may.set)
     with Client(broker.address) as client:
@@ -211,7 +211,7 @@ def with_crc(raw: bytes) -> bytes:
     return raw[:17] + crc32c(raw[21:]).to_bytes(4, "big") + raw[21:]
 
 
-@pytest.mark.parametrize("count", [3, SHORT_RECORDS + 1], ids=["short", "long"])
+@pytest.mark.parametrize("count", [3, MAX_INLINE_RECORDS + 1], ids=["short", "long"])
 def test_a_wrong_largest_timestamp_is_put_right(broker: Running, held: Held, count: int) -> None:
     broker.call(held.may.set)
     with Client(broker.address) as client:
@@ -223,7 +223,7 @@ def test_a_wrong_largest_timestamp_is_put_right(broker: Running, held: Held, cou
 
 
 def test_a_batch_sent_again_while_the_first_is_looked_at_is_a_duplicate(broker: Running, held: Held) -> None:
-    raw = batch(SHORT_RECORDS + 1, producer_id=1, producer_epoch=0, base_sequence=0)
+    raw = batch(MAX_INLINE_RECORDS + 1, producer_id=1, producer_epoch=0, base_sequence=0)
     with Client(broker.address) as one, Client(broker.address) as two:
         one.create("t", tierd_validate_records="full")
         send_produce(one, "t", raw)
@@ -231,13 +231,13 @@ def test_a_batch_sent_again_while_the_first_is_looked_at_is_a_duplicate(broker: 
         send_produce(two, "t", raw)
         broker.call(held.may.set)
         assert produced(one).base_offset == produced(two).base_offset == 0
-        assert broker.call(lambda: broker.log("t").log_end) == SHORT_RECORDS + 1
+        assert broker.call(lambda: broker.log("t").log_end) == MAX_INLINE_RECORDS + 1
 
 
 def test_a_topic_that_was_deleted_meanwhile_takes_nothing(broker: Running, held: Held) -> None:
     with Client(broker.address) as one, Client(broker.address) as two:
         one.create("t", cleanup_policy="compact")
-        send_produce(one, "t", batch(SHORT_RECORDS + 1))
+        send_produce(one, "t", batch(MAX_INLINE_RECORDS + 1))
         wait_until_asked(broker, held)
         two.call(int(ApiKey.DELETE_TOPICS), 5, topic_names=["t"], timeout=5000)
         two.create("t")
@@ -248,7 +248,7 @@ def test_a_topic_that_was_deleted_meanwhile_takes_nothing(broker: Running, held:
 def test_settings_that_change_meanwhile_are_held_to(broker: Running, held: Held) -> None:
     with Client(broker.address) as one, Client(broker.address) as two:
         one.create("t", tierd_validate_records="full")
-        send_produce(one, "t", keyless(SHORT_RECORDS + 1))
+        send_produce(one, "t", keyless(MAX_INLINE_RECORDS + 1))
         wait_until_asked(broker, held)
         configs = [{"name": "cleanup.policy", "config_operation": 0, "value": "compact"}]
         resources = [{"resource_type": 2, "resource_name": "t", "configs": configs}]
@@ -263,35 +263,35 @@ def test_without_a_verdict_the_client_tries_again(broker: Running, held: Held) -
     broker.call(held.may.set)
     with Client(broker.address) as client:
         client.create("t", cleanup_policy="compact")
-        assert client.produce("t", batch(SHORT_RECORDS + 1)).error_code == ErrorCode.KAFKA_STORAGE_ERROR
+        assert client.produce("t", batch(MAX_INLINE_RECORDS + 1)).error_code == ErrorCode.KAFKA_STORAGE_ERROR
         held.error = None
-        assert client.produce("t", batch(SHORT_RECORDS + 1)).base_offset == 0
+        assert client.produce("t", batch(MAX_INLINE_RECORDS + 1)).base_offset == 0
 
 
 def test_a_worker_that_is_killed_is_started_again(tmp_path: Path, many: dict[int, bytes]) -> None:
-    link = WorkerLink(SystemClock())
+    link = WorkerClient(SystemClock())
     with running(tmp_path, looker=link) as broker, Client(broker.address) as client:
         client.create("t", cleanup_policy="compact")
-        client.produce("t", batch(SHORT_RECORDS + 1))
+        client.produce("t", batch(MAX_INLINE_RECORDS + 1))
         send_produce(client, "t", many[T0])
         pid = broker.call(lambda: link.pid)
         assert pid is not None
         os.kill(pid, signal.SIGKILL)
         assert produced(client).error_code == ErrorCode.KAFKA_STORAGE_ERROR
-        assert client.produce("t", batch(SHORT_RECORDS + 1)).base_offset == SHORT_RECORDS + 1
+        assert client.produce("t", batch(MAX_INLINE_RECORDS + 1)).base_offset == MAX_INLINE_RECORDS + 1
         assert broker.call(lambda: link.starts) == 2
 
 
 def test_a_worker_that_hangs_is_ended(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    link = WorkerLink(SystemClock())
+    link = WorkerClient(SystemClock())
     with running(tmp_path, looker=link) as broker, Client(broker.address) as one, Client(broker.address) as two:
         one.create("t", cleanup_policy="compact")
-        assert one.produce("t", batch(SHORT_RECORDS + 1)).base_offset == 0
-        link.look_s, link.silent_s = 0.1, 0.5
+        assert one.produce("t", batch(MAX_INLINE_RECORDS + 1)).base_offset == 0
+        link.ping_after_s, link.ping_timeout_s = 0.1, 0.5
         pid = broker.call(lambda: link.pid)
         assert pid is not None
         os.kill(pid, signal.SIGSTOP)
-        send_produce(one, "t", batch(SHORT_RECORDS + 1))
+        send_produce(one, "t", batch(MAX_INLINE_RECORDS + 1))
         wait_for_last(broker)
         send_produce(two, "t", batch(1))
         assert produced(one).error_code == ErrorCode.KAFKA_STORAGE_ERROR
@@ -301,19 +301,21 @@ def test_a_worker_that_hangs_is_ended(tmp_path: Path, caplog: pytest.LogCaptureF
 
 def wait_for_last(broker: Running) -> None:
     """Until a batch is being looked at."""
-    until("a batch that is looked at", lambda: broker.call(lambda: bool(broker.broker.parts.behind.last)))
+    until(
+        "a batch that is looked at", lambda: broker.call(lambda: bool(broker.broker.components.deferred_appends.last))
+    )
 
 
 def test_without_a_worker_a_thread_looks(tmp_path: Path) -> None:
     with running(tmp_path) as broker, Client(broker.address) as client:
         client.create("t", cleanup_policy="compact")
-        assert client.produce("t", batch(SHORT_RECORDS + 1)).base_offset == 0
-        assert offsets_of(client.fetch("t", 0).records) == list(range(SHORT_RECORDS + 1))
+        assert client.produce("t", batch(MAX_INLINE_RECORDS + 1)).base_offset == 0
+        assert offsets_of(client.fetch("t", 0).records) == list(range(MAX_INLINE_RECORDS + 1))
 
 
 def test_what_waits_is_bounded(broker: Running, held: Held, monkeypatch: pytest.MonkeyPatch) -> None:
-    raw = batch(SHORT_RECORDS + 1)
-    monkeypatch.setattr(looking, "MOST_BYTES", len(raw) + 1)
+    raw = batch(MAX_INLINE_RECORDS + 1)
+    monkeypatch.setattr(looking, "MAX_QUEUED_BYTES", len(raw) + 1)
     with Client(broker.address) as one, Client(broker.address) as two:
         one.create("t", cleanup_policy="compact")
         send_produce(one, "t", raw)
@@ -323,7 +325,7 @@ def test_what_waits_is_bounded(broker: Running, held: Held, monkeypatch: pytest.
         assert "retry later" in refused.error_message
         broker.call(held.may.set)
         assert produced(one).base_offset == 0
-        assert two.produce("t", raw).base_offset == SHORT_RECORDS + 1
+        assert two.produce("t", raw).base_offset == MAX_INLINE_RECORDS + 1
 
 
 class Coordinator:
@@ -332,11 +334,11 @@ class Coordinator:
     def __init__(self, ongoing: int) -> None:
         self.left = ongoing
 
-    def covers(self, question: Question) -> bool:
+    def covers(self, question: VerificationQuery) -> bool:
         self.left -= 1
         return self.left >= 0
 
-    async def verify(self, question: Question, *, add: bool) -> Mapping[TopicPartition, ErrorCode]:
+    async def verify(self, question: VerificationQuery, *, add: bool) -> Mapping[TopicPartition, ErrorCode]:
         return dict.fromkeys(question.partitions, ErrorCode.TRANSACTION_ABORTABLE)
 
 
@@ -344,9 +346,9 @@ class Coordinator:
 def test_a_transaction_that_has_ended_meanwhile_takes_no_more(
     broker: Running, held: Held, ongoing: int, error: ErrorCode
 ) -> None:
-    produce = broker.broker.parts.produce
-    produce._txn_check = ProduceGate(broker.partitions, Coordinator(ongoing))
-    raw = batch(SHORT_RECORDS + 1, producer_id=1, producer_epoch=0, base_sequence=0, attributes=0x10)
+    produce = broker.broker.components.produce
+    produce._txn_check = TransactionCheck(broker.partitions, Coordinator(ongoing))
+    raw = batch(MAX_INLINE_RECORDS + 1, producer_id=1, producer_epoch=0, base_sequence=0, attributes=0x10)
     with Client(broker.address) as client:
         client.create("t", tierd_validate_records="full")
         send_produce(client, "t", raw, transactional_id="x")

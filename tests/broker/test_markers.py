@@ -11,7 +11,7 @@ from broker.client import Client, batch, offsets_of
 from broker.file_tier import FileTier
 from broker.running import Running, running
 from tierd.base.ids import TopicPartition
-from tierd.broker.markers import Markers
+from tierd.broker.markers import MarkerWriter
 from tierd.broker.transactions.model import State
 from tierd.broker.transactions.ports import Marker
 from tierd.remote.view import Claim, ClaimState
@@ -99,7 +99,7 @@ def test_a_tools_marker_of_a_later_epoch_does_not_keep_the_coordinators_out(
             await asyncio.sleep(0)
 
     async def state() -> State | None:
-        found = await broker.broker.parts.transactions.describe("x")
+        found = await broker.broker.components.transactions.describe("x")
         return None if found is None else found.state
 
     broker.run(asyncio.wait_for(ended(), 60))
@@ -129,7 +129,7 @@ def test_a_failing_disk_that_an_append_meets_first_is_offline(
             disk.setattr(Log, "append", fails)
             told = client.produce("t", batch()).error_code if asks == "produce" else marker(client, producer)
         assert told == ErrorCode.KAFKA_STORAGE_ERROR
-        bad = {home.path: home.directory.health.reason for home in broker.partitions.homes if home.directory}
+        bad = {home.path: home.directory.health.reason for home in broker.partitions.data_dirs if home.directory}
         assert [path for path, reason in bad.items() if reason] == [directory]
 
 
@@ -185,7 +185,7 @@ class UnreadableOffsets:
 
 def test_offsets_that_cannot_be_read_wait_and_the_rest_goes_on(broker: Running, client: Client) -> None:
     producer_id, epoch = begin(client)
-    markers = Markers(
+    markers = MarkerWriter(
         broker.partitions,
         None,
         broker.clock,

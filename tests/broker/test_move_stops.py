@@ -21,13 +21,13 @@ from kit.model_disk import ModelDisk, PowerCut
 from tierd.base.disk import Disk
 from tierd.base.errors import DiskFull
 from tierd.base.ids import TopicPartition, Uuid
-from tierd.broker.homes import unusable
-from tierd.broker.moves import Moves
+from tierd.broker.homes import unusable_data_dir
+from tierd.broker.moves import LogDirMover
 from tierd.broker.partition import Partition
-from tierd.broker.partitions import Partitions
+from tierd.broker.partitions import PartitionManager
 from tierd.broker.registry import MoveRow, Registry, TopicRow
 from tierd.config.resolve import TopicDefaults
-from tierd.storage.batch import walk
+from tierd.storage.batch import iter_batches
 from tierd.storage.directory import LogDirectory
 from tierd.storage.disk import PosixDisk
 from tierd.wire.errors import ErrorCode
@@ -39,7 +39,7 @@ TOPIC = Uuid(b"t" * 16)
 NAME = TopicPartition("t", 0)
 
 
-class Inline(Moves):
+class Inline(LogDirMover):
     """Copies on the loop, and appends after each round: the same steps each time."""
 
     async def _in_thread(self, work: Callable[[], _T]) -> _T:
@@ -62,9 +62,9 @@ class Two:
         ids = {self.registry.get(name): name for name in ("a", "b")}
         for directory in self.directories:
             self.registry.put(directory.path.name, str(directory.directory_id))
-        missing = [unusable(root / name, known, "away") for known, name in ids.items() if name == away]
+        missing = [unusable_data_dir(root / name, known, "away") for known, name in ids.items() if name == away]
         layers = TopicDefaults(tiering=False)
-        self.partitions = Partitions(self.registry, self.directories, layers, FakeClock(), unusable=missing)
+        self.partitions = PartitionManager(self.registry, self.directories, layers, FakeClock(), unusable=missing)
         self.partitions.load()
 
     def _open(self, path: Path, disk: Disk) -> LogDirectory:
@@ -88,12 +88,12 @@ class Two:
         assert found is not None
         return found
 
-    async def move(self, moves: Moves | None = None) -> None:
+    async def move(self, moves: LogDirMover | None = None) -> None:
         moves = moves or Inline(self.partitions, None, swap_bytes=300)
         await moves.resume()
         if not list(moves):
-            here = self.partitions.homes.of(self.partition.log)
-            await moves.begin(self.partition, next(home for home in self.partitions.homes if home is not here))
+            here = self.partitions.data_dirs.of(self.partition.log)
+            await moves.begin(self.partition, next(home for home in self.partitions.data_dirs if home is not here))
         running, idle = asyncio.ensure_future(moves.run()), asyncio.ensure_future(moves.idle.wait())
         await asyncio.wait({running, idle}, return_when=asyncio.FIRST_COMPLETED)
         idle.cancel()
@@ -113,7 +113,7 @@ class Two:
 
 
 def record_count(raw: bytes) -> int:
-    return sum(header.count for _, header in walk(raw))
+    return sum(header.count for _, header in iter_batches(raw))
 
 
 def plain(root: Path) -> list[str]:
@@ -152,7 +152,7 @@ async def one_stop(root: Path, at: int, power: Random | str | None) -> bool:
     assert (again.partition.log.log_start, found[: len(acked)]) == (4, acked), (at, len(found), len(acked))
     await again.begin()
     again.partition.log.append(log_batch(1), now_ms=T0)
-    if again.partitions.outages.unfinished or not stopped:
+    if again.partitions.offline_partitions.unfinished or not stopped:
         await again.move()
     for directory in again.directories:
         directory.purge()
@@ -286,12 +286,12 @@ def test_a_copy_whose_rival_is_away_is_not_served(tmp_path: Path, away: str) -> 
             folder=f"t-0.{'0' * 32}-future",
             swapped=away == target,
         )
-        two.registry.note_move(row)
+        two.registry.save_move(row)
         two.close()
         os.rename(root / source / "t-0", root / ("b" if away == "a" else "a") / "t-0")
         again = Two(root, PosixDisk(), away=away)
         assert again.partitions.get("t", 0) is None
-        assert again.partitions.missing("t", 0) == ErrorCode.KAFKA_STORAGE_ERROR
+        assert again.partitions.missing_error("t", 0) == ErrorCode.KAFKA_STORAGE_ERROR
         assert plain(root) == ["b" if away == "a" else "a"]
         again.close()
 

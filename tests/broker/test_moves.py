@@ -92,7 +92,7 @@ def test_a_registry_that_stands_still_holds_up_the_move_alone(
     broker: Broker, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client.create("t", 1)
-    note, begun, go, noted = broker.registry.note_move, threading.Event(), threading.Event(), []
+    note, begun, go, noted = broker.registry.save_move, threading.Event(), threading.Event(), []
 
     def still(row: MoveRow) -> None:
         begun.set()
@@ -100,7 +100,7 @@ def test_a_registry_that_stands_still_holds_up_the_move_alone(
         noted.append(row)
         note(row)
 
-    monkeypatch.setattr(broker.registry, "note_move", still)
+    monkeypatch.setattr(broker.registry, "save_move", still)
     target = other(broker)
     wish = [{"path": str(target), "topics": [{"name": "t", "partitions": (0,)}]}]
     with Client(broker.address) as moving:

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from tierd.base.errors import TierdError
-from tierd.broker.ongoing import Ongoing
+from tierd.broker.ongoing import BackgroundTasks
 
 
 class Work:
@@ -23,13 +23,13 @@ class Work:
 
 def test_what_has_begun_ends_although_the_one_who_waited_has_gone() -> None:
     async def scenario() -> None:
-        ongoing, work = Ongoing(), Work()
-        waiting = asyncio.create_task(ongoing.whole(work.run()))
+        ongoing, work = BackgroundTasks(), Work()
+        waiting = asyncio.create_task(ongoing.run_shielded(work.run()))
         await asyncio.sleep(0)
         waiting.cancel()
         await asyncio.gather(waiting, return_exceptions=True)
         work.go.set()
-        await ongoing.settle()
+        await ongoing.drain()
         assert work.done
 
     asyncio.run(scenario())
@@ -39,11 +39,11 @@ def test_what_has_begun_ends_although_the_one_who_waited_has_gone() -> None:
 def test_a_fault_of_ours_is_heard_of_and_what_may_happen_is_for_the_asker(error: Exception, heard: int) -> None:
     async def scenario() -> None:
         faults: list[BaseException] = []
-        ongoing, work = Ongoing(faults.append), Work()
+        ongoing, work = BackgroundTasks(faults.append), Work()
         work.go.set()
         with pytest.raises(type(error)):
-            await ongoing.whole(work.run(error))
-        await ongoing.settle()
+            await ongoing.run_shielded(work.run(error))
+        await ongoing.drain()
         assert faults == [error] * heard
 
     asyncio.run(scenario())
@@ -53,10 +53,10 @@ def test_without_a_listener_the_loop_hears_of_a_fault() -> None:
     async def scenario() -> None:
         told: list[object] = []
         asyncio.get_running_loop().set_exception_handler(lambda _, context: told.append(context["exception"]))
-        ongoing, work, fault = Ongoing(), Work(), KeyError("fault")
+        ongoing, work, fault = BackgroundTasks(), Work(), KeyError("fault")
         work.go.set()
-        ongoing.begin(work.run(fault))
-        await ongoing.settle()
+        ongoing.spawn(work.run(fault))
+        await ongoing.drain()
         assert told == [fault]
 
     asyncio.run(scenario())
@@ -64,9 +64,9 @@ def test_without_a_listener_the_loop_hears_of_a_fault() -> None:
 
 def test_at_the_end_of_its_patience_it_gives_up() -> None:
     async def scenario() -> None:
-        ongoing, work = Ongoing(), Work()
-        task = ongoing.begin(work.run())
-        await ongoing.settle(timeout_s=0.01)
+        ongoing, work = BackgroundTasks(), Work()
+        task = ongoing.spawn(work.run())
+        await ongoing.drain(timeout_s=0.01)
         assert task.cancelled()
         assert not work.done
 

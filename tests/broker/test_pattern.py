@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tierd.broker.pattern import MAX_PATTERN_CHARS, BadPattern, Pattern
+from tierd.broker.pattern import MAX_PATTERN_CHARS, InvalidPattern, Pattern
 
 CHARS = st.sampled_from(["a", "b", "-", "1", "\n", " ", "_"])
 ATOMS = st.sampled_from(
@@ -60,7 +60,7 @@ def test_by_hand(pattern: str, takes: str, leaves: str) -> None:
 
 @pytest.mark.parametrize("pattern", INVALID + TOO_LARGE)
 def test_invalid_or_oversized_pattern_is_rejected_silently(pattern: str, capfd: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(BadPattern):
+    with pytest.raises(InvalidPattern):
         Pattern(pattern)
     assert capfd.readouterr().err == ""
 

@@ -35,7 +35,7 @@ class Crowd:
     async def fill(self) -> None:
         for peer in self.peers:
             peer.sendall(MIB.to_bytes(4, "big") + bytes(200 * 1024))
-        await until(lambda: self.served.room.waiting >= 5)
+        await until(lambda: self.served.memory_pool.waiting >= 5)
 
 
 def served_crowd(stack: ExitStack) -> tuple[Crowd, FakeClock, tuple[str, int]]:
@@ -61,7 +61,7 @@ def test_a_small_request_needs_no_room_once_the_kernel_has_it() -> None:
                     await write(writer, framed(bytes(size))[:5000], crowd.served)
                     writer.write(framed(bytes(size))[5000:])
                     assert await answer_of(reader) == bytes(size)
-            assert crowd.served.buffered_bytes <= crowd.served.room.bound_bytes
+            assert crowd.served.buffered_bytes <= crowd.served.memory_pool.bound_bytes
             await crowd.served.stop(0)
 
     run(scenario())

@@ -8,8 +8,8 @@ import pytest
 
 from broker.serving import READERS, answer_of, client, echo, framed, limited, run, serving, until
 from kit.clock import FakeClock
-from tierd.broker.connection import Answer, Connection
-from tierd.broker.refusals import Addresses, Refusals
+from tierd.broker.connection import Connection, HandlerResult
+from tierd.broker.refusals import ConnectionsPerIp, RejectionLog
 from tierd.broker.server import Server
 
 LINES = 600
@@ -17,12 +17,12 @@ LINES = 600
 
 
 def test_an_address_has_so_many_connections_and_others_have_theirs() -> None:
-    addresses = Addresses(2)
-    assert [addresses.enter("a") for _ in range(3)] == [True, True, False]
-    assert addresses.enter("b")
-    addresses.leave("a")
-    assert addresses.enter("a")
-    assert not addresses.enter("a")
+    addresses = ConnectionsPerIp(2)
+    assert [addresses.try_add("a") for _ in range(3)] == [True, True, False]
+    assert addresses.try_add("b")
+    addresses.remove("a")
+    assert addresses.try_add("a")
+    assert not addresses.try_add("a")
 
 
 def test_one_connection_too_many_of_an_address_is_closed_and_counted() -> None:
@@ -69,20 +69,20 @@ def test_requests_that_make_no_sense_are_all_counted_and_some_are_told(caplog: p
 
 def test_what_was_left_out_is_summed_up(caplog: pytest.LogCaptureFixture) -> None:
     clock = FakeClock()
-    refusals = Refusals(clock)
+    refusals = RejectionLog(clock)
     for _ in range(LINES + 7):
-        refusals.say(logging.WARNING, "refused", peer="x")
-    refusals.sum_up()
-    refusals.sum_up()
+        refusals.log(logging.WARNING, "refused", peer="x")
+    refusals.log_suppressed()
+    refusals.log_suppressed()
     assert [record.left_out for record in caplog.records if hasattr(record, "left_out")] == [7]
     clock.advance(60_000)
-    refusals.say(logging.WARNING, "refused", peer="y")
+    refusals.log(logging.WARNING, "refused", peer="y")
     assert caplog.records[-1].peer == "y"  # type: ignore[attr-defined]
 
 
 def test_answers_that_nobody_takes_are_bounded_and_who_holds_most_goes_first() -> None:
     async def scenario() -> None:
-        def answers(frame: memoryview, connection: Connection) -> Answer:
+        def answers(frame: memoryview, connection: Connection) -> HandlerResult:
             return framed(bytes(int(bytes(frame)) << 20))
 
         limits = {"max_in_flight_bytes": 80 << 20, "max_frame_bytes": 1 << 20}

@@ -11,7 +11,7 @@ from tierd.base import descriptors
 from tierd.base.errors import Archived, CorruptFile, RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.broker.counters import Counters
-from tierd.broker.remote_reads import RemoteReads, RemoteWant
+from tierd.broker.remote_reads import RemoteReadManager, RemoteReadRequest
 from tierd.storage.view import EMPTY_SLICE, FileSpan, LogSlice
 
 PART = PartitionId(Uuid(b"t" * 16), 0)
@@ -37,10 +37,10 @@ def test_the_first_failure_is_told_then_each_that_doubles_their_number(
     counters, tier = Counters(), Failing(error, good_from=100)
 
     async def run() -> None:
-        reads = RemoteReads(tier, FakeClock(), counters)  # type: ignore[arg-type]
+        reads = RemoteReadManager(tier, FakeClock(), counters)  # type: ignore[arg-type]
 
         async def ask(offset: int) -> None:
-            await reads.begin(RemoteWant(partition, offset, 1000, 200, False))
+            await reads.begin(RemoteReadRequest(partition, offset, 1000, 200, False))
 
         for _ in range(9):
             with pytest.raises(type(error)):
@@ -86,45 +86,45 @@ class Giving:
 
 
 def test_results_that_nobody_takes_are_let_go_when_descriptors_are_short(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(descriptors, "for_remote_reads", lambda: 64)
+    monkeypatch.setattr(descriptors, "max_remote_read_files", lambda: 64)
     partition: Any = Place()
 
     async def run() -> None:
         tier = Giving()
-        reads = RemoteReads(tier, FakeClock(), Counters())  # type: ignore[arg-type]
-        wants = [RemoteWant(partition, offset, 1000, 700, False) for offset in range(600)]
+        reads = RemoteReadManager(tier, FakeClock(), Counters())  # type: ignore[arg-type]
+        wants = [RemoteReadRequest(partition, offset, 1000, 700, False) for offset in range(600)]
         tasks = [reads.begin(want) for want in wants]
         for want, task in zip(wants, tasks, strict=True):
-            reads.leave(want, task)  # all of these clients have hung up
+            reads.detach(want, task)  # all of these clients have hung up
         tier.door.set()
         await asyncio.wait(tasks)
         assert tier.most <= 64
-        assert reads.room.used == tier.out
-        wanted = await reads.begin(RemoteWant(partition, 650, 1000, 700, False))
+        assert reads.descriptor_budget.used == tier.out
+        wanted = await reads.begin(RemoteReadRequest(partition, 650, 1000, 700, False))
         assert wanted.length == 10
         wanted.release()
         await reads.close()
         await asyncio.sleep(0)
-        assert (tier.out, reads.room.used) == (0, 0)
+        assert (tier.out, reads.descriptor_budget.used) == (0, 0)
 
     asyncio.run(run())
 
 
 def test_a_read_that_is_given_up_while_it_waits_lets_the_next_one_in(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(descriptors, "for_remote_reads", lambda: 1)
+    monkeypatch.setattr(descriptors, "max_remote_read_files", lambda: 1)
     partition: Any = Place()
 
     async def run() -> None:
         tier = Giving()
         tier.door.set()
-        reads = RemoteReads(tier, FakeClock(), Counters())  # type: ignore[arg-type]
-        first, second, third = (reads.begin(RemoteWant(partition, at, 1000, 700, False)) for at in range(3))
+        reads = RemoteReadManager(tier, FakeClock(), Counters())  # type: ignore[arg-type]
+        first, second, third = (reads.begin(RemoteReadRequest(partition, at, 1000, 700, False)) for at in range(3))
         held = await first
         await asyncio.sleep(0)
         assert not second.done()
         held.release()
         second.cancel()  # just when its turn has come
         (await asyncio.wait_for(third, 60)).release()
-        assert reads.room.used == 0
+        assert reads.descriptor_budget.used == 0
 
     asyncio.run(run())

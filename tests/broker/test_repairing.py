@@ -123,7 +123,7 @@ def test_a_topic_that_is_deleted_meanwhile(broker: Running, disk: SlowDisk, tmp_
         assert other.answer(int(ApiKey.DELETE_TOPICS), 5).responses[0].error_code == ErrorCode.NONE
         other.create("t")
         assert other.produce("t", batch(3)).base_offset == 0
-        broker.run(broker.broker.parts.repair_thread.close())
+        broker.run(broker.broker.components.segment_repairer.close())
         assert read(other, 0, 3) == [0, 1, 2]
     assert not list((tmp_path / "data" / "t-0").glob("*.tmp"))
 

@@ -9,9 +9,9 @@ import pytest
 from broker.client import Client, batch
 from broker.file_tier import FileTier
 from broker.running import Running, running
-from tierd.broker.fetch_pass import MOST_REMOTE, ROWS_A_TURN
+from tierd.broker.fetch_pass import MAX_REMOTE_READS, PARTITIONS_PER_YIELD
 from tierd.wire.errors import ErrorCode
-from tierd.wire.fetch import MOST_ROWS
+from tierd.wire.fetch import MAX_ROWS
 
 SMALL = {"internal_segment_bytes": "1000", "index_interval_bytes": "100"}
 
@@ -68,23 +68,23 @@ def test_produce_refuses_all_of_it_where_kafka_drops_batches(client: Client) -> 
 
 
 def test_a_long_fetch_waits_and_wakes_as_a_short_one(started: Running, client: Client) -> None:
-    assert client.create("wide", ROWS_A_TURN + 5).error_code == 0
-    names = [("wide", n, 0, 1 << 20) for n in range(ROWS_A_TURN + 5)]
+    assert client.create("wide", PARTITIONS_PER_YIELD + 5).error_code == 0
+    names = [("wide", n, 0, 1 << 20) for n in range(PARTITIONS_PER_YIELD + 5)]
     assert [len(row.records or b"") for row in client.fetch_many(names, max_wait=50)] == [0] * len(names)
     client.send_fetch(names, max_wait=20_000)
     with Client(started.address) as producer:
-        producer.produce("wide", batch(1), ROWS_A_TURN + 3)
-    assert [n for n, row in enumerate(client.fetched()) if row.records] == [ROWS_A_TURN + 3]
+        producer.produce("wide", batch(1), PARTITIONS_PER_YIELD + 3)
+    assert [n for n, row in enumerate(client.fetched()) if row.records] == [PARTITIONS_PER_YIELD + 3]
 
 
 def test_more_rows_than_are_served_close_the_connection(client: Client) -> None:
-    partitions = [{"partition": n, "fetch_offset": 0, "partition_max_bytes": 1} for n in range(MOST_ROWS)]
+    partitions = [{"partition": n, "fetch_offset": 0, "partition_max_bytes": 1} for n in range(MAX_ROWS)]
     client.send(1, 4, replica_id=-1, max_wait=0, topics=[{"topic": "t", "partitions": partitions}])
     assert client.closed()
 
 
 def test_one_request_reads_few_partitions_of_the_bucket_at_a_time(tmp_path: Path) -> None:
-    count = MOST_REMOTE + 4
+    count = MAX_REMOTE_READS + 4
     tier = FileTier(tmp_path / "held")
     with running(tmp_path, tier) as started, Client(started.address) as client:
         client.create("t", count, **SMALL)
@@ -94,4 +94,4 @@ def test_one_request_reads_few_partitions_of_the_bucket_at_a_time(tmp_path: Path
             stop = started.log("t", partition).closed()[-1].base
             started.give_to_tier("t", stop, partition)
         rows = client.fetch_many([("t", n, 0, 1 << 20) for n in range(count)], max_wait=5000)
-        assert sum(bool(row.records) for row in rows) == tier.reads == MOST_REMOTE
+        assert sum(bool(row.records) for row in rows) == tier.reads == MAX_REMOTE_READS

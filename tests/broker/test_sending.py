@@ -13,7 +13,7 @@ import pytest
 from broker.serving import READERS, answer_of, client, framed, limited, run, serving, talking
 from kit.clock import FakeClock
 from tierd.broker import sending
-from tierd.broker.connection import Answer, Connection
+from tierd.broker.connection import Connection, HandlerResult
 from tierd.broker.sending import ColdRead, Reply, resident_until
 from tierd.broker.server import Server
 from tierd.storage.view import FileSpan, LogSlice
@@ -142,7 +142,7 @@ def test_a_client_that_does_not_take_its_answer_is_closed_and_its_slices_release
         released: list[int] = []
         begun = asyncio.Event()
 
-        def handler(frame: memoryview, connection: Connection) -> Answer:
+        def handler(frame: memoryview, connection: Connection) -> HandlerResult:
             begun.set()
             return spans_reply(fd, [(0, len(content))] * 4, released)
 
@@ -168,9 +168,9 @@ def test_a_peer_that_takes_all_at_once_leaves_turns_to_others(file: tuple[int, b
         ours.setblocking(False)
         body = LogSlice((FileSpan(fd, 0, len(content)),) * 3, 3 * len(content), ())
         taken = threads.submit(lambda: sum(iter(lambda: len(theirs.recv(1 << 20)), 0)))
-        out = sending.Outgoing(ours)
+        out = sending.Sender(ours)
         state, before = out.send([b"header", body]), 0
-        while state is not sending.Pumped.DONE:
+        while state is not sending.SendResult.DONE:
             assert out.sent_bytes - before <= sending.TURN_BYTES + len(b"header")
             before = out.sent_bytes
             select.select([], [ours], [])

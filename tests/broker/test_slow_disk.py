@@ -70,7 +70,7 @@ def test_others_are_served_while_a_thousand_partitions_are_made_and_deleted(brok
                 at = time.monotonic()
                 ask(other)
                 assert other.produce("t", batch(1)).error_code == ErrorCode.NONE
-                busy = broker.call(broker.partitions.changes.turn.locked)
+                busy = broker.call(broker.partitions.changes.lock.locked)
                 slowest, asked = max(slowest, time.monotonic() - at), asked + 1
             assert done(one).error_code == ErrorCode.NONE
             assert asked > 4
@@ -211,11 +211,11 @@ def test_what_the_bucket_says_of_topics_on_a_registry_that_stands_still(
         assert begun.wait(60)
         assert other.produce("t", batch(1)).error_code == ErrorCode.NONE
         assert topic.settings.retention_ms == 1000, "at once: what older limits release is gone"
-        assert broker.local.unnoted == {topic.id}
+        assert broker.local.unsaved_configs == {topic.id}
         assert broker.partitions.topic("t") is topic, "in the order in which it was told"
         go.set()
-        broker.run(broker.partitions.changes.settle())
-        assert not broker.local.unnoted
+        broker.run(broker.partitions.changes.drain())
+        assert not broker.local.unsaved_configs
         assert broker.partitions.topic("t") is None
         assert [row.id for row in broker.registry.deleted()] == [topic.id]
 
@@ -232,9 +232,9 @@ def test_newer_settings_for_which_the_registry_has_no_room_hold_and_are_asked_fo
     assert topic is not None
     monkeypatch.setattr(broker.registry, "set_config", full)
     broker.call(lambda: broker.local.topic_is_newer(topic.id, {"retention.ms": "1000"}))
-    broker.run(broker.partitions.changes.settle())
+    broker.run(broker.partitions.changes.drain())
     assert topic.settings.retention_ms == 1000
-    assert broker.local.unnoted == {topic.id}, "the epoch of this run is not remembered then"
+    assert broker.local.unsaved_configs == {topic.id}, "the epoch of this run is not remembered then"
 
 
 def test_producer_ids_of_a_registry_that_stands_still(broker: Running, monkeypatch: pytest.MonkeyPatch) -> None:

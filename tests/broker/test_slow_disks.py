@@ -9,25 +9,33 @@ import pytest
 from broker.client import Client, batch
 from broker.running import running
 from kit.clock import FakeClock
-from tierd.broker.homes import Home
-from tierd.broker.slow_disks import LEAST_MS, MOST_MS, SlowDisks, pause_ms
+from tierd.broker.homes import DataDir
+from tierd.broker.slow_disks import MAX_DELAY_MS, MIN_DELAY_MS, DiskThrottle, throttle_delay_ms
 from tierd.wire.api import ApiKey
 from tierd.wire.errors import ErrorCode
 
 
 @pytest.mark.parametrize(
     ("free_bytes", "expected"),
-    [(1999, LEAST_MS), (1980, LEAST_MS), (1900, 100), (1500, 500), (1001, 999), (1000, MOST_MS), (0, MOST_MS)],
+    [
+        (1999, MIN_DELAY_MS),
+        (1980, MIN_DELAY_MS),
+        (1900, 100),
+        (1500, 500),
+        (1001, 999),
+        (1000, MAX_DELAY_MS),
+        (0, MAX_DELAY_MS),
+    ],
 )
 def test_the_fuller_the_disk_the_longer_the_pause(free_bytes: int, expected: int) -> None:
-    assert pause_ms(free_bytes, 2000, 1000) == expected
+    assert throttle_delay_ms(free_bytes, 2000, 1000) == expected
 
 
 def test_a_limit_at_the_reserve_has_no_way_between() -> None:
-    assert pause_ms(999, 1000, 1000) == MOST_MS
+    assert throttle_delay_ms(999, 1000, 1000) == MAX_DELAY_MS
 
 
-class _Disk(Home):
+class _Disk(DataDir):
     """One that says how much is free."""
 
     free_bytes: int | None = 0
@@ -44,22 +52,22 @@ def _disk(name: str, free_bytes: int | None) -> _Disk:
 
 def test_each_disk_is_looked_at_for_itself_once_a_second_and_let_go_with_some_more_room() -> None:
     clock, full, empty, gone = FakeClock(), _disk("/f", 1500), _disk("/e", 2000), _disk("/g", None)
-    slow = SlowDisks((full, empty, gone), clock, 2000, 1000)  # type: ignore[arg-type]  # all that it does is iterate
-    assert [slow.pause_of(one) for one in (full, empty, gone)] == [500, 0, 0]
-    assert slow.slowed() == [full]
+    slow = DiskThrottle((full, empty, gone), clock, 2000, 1000)  # type: ignore[arg-type]  # all that it does is iterate
+    assert [slow.delay_for(one) for one in (full, empty, gone)] == [500, 0, 0]
+    assert slow.throttled_dirs() == [full]
     full.free_bytes, empty.free_bytes = 2249, 1999
-    assert [slow.pause_of(one) for one in (full, empty)] == [500, 0]
+    assert [slow.delay_for(one) for one in (full, empty)] == [500, 0]
     clock.advance(1000)
-    assert [slow.pause_of(one) for one in (full, empty)] == [LEAST_MS, LEAST_MS]
+    assert [slow.delay_for(one) for one in (full, empty)] == [MIN_DELAY_MS, MIN_DELAY_MS]
     full.free_bytes, empty.free_bytes = 2250, 1000
     clock.advance(1000)
-    assert [slow.pause_of(one) for one in (full, empty)] == [0, MOST_MS]
+    assert [slow.delay_for(one) for one in (full, empty)] == [0, MAX_DELAY_MS]
 
 
 @pytest.mark.parametrize("limit", [None, 0])
 def test_without_a_limit_nobody_is_slowed(limit: int | None) -> None:
-    slow = SlowDisks((_disk("/f", 0),), FakeClock(), limit, 0)  # type: ignore[arg-type]
-    assert (slow.on, slow.slowed()) == (False, [])
+    slow = DiskThrottle((_disk("/f", 0),), FakeClock(), limit, 0)  # type: ignore[arg-type]
+    assert (slow.enabled, slow.throttled_dirs()) == (False, [])
 
 
 def _produce(client: Client) -> int:
@@ -78,7 +86,7 @@ def test_the_answer_names_the_pause_and_the_connection_keeps_it(tmp_path: Path) 
         for _ in range(2):  # the second has a shape that is known by then
             begun = time.monotonic()
             named_ms = _produce(client)
-            assert LEAST_MS <= named_ms <= MOST_MS
+            assert MIN_DELAY_MS <= named_ms <= MAX_DELAY_MS
             client.list_offsets("t", -1)
             assert (time.monotonic() - begun) * 1000 >= named_ms
         assert broker.call(lambda: broker.broker.counters.throttled) == 2

@@ -12,7 +12,7 @@ from kit.clock import FakeClock
 from tierd.base.clock import SystemClock
 from tierd.base.errors import DiskFull, StartRefused
 from tierd.base.ids import TopicPartition, Uuid
-from tierd.config.topic_names import problem
+from tierd.config.topic_names import find_name_error
 from tierd.wire.errors import ErrorCode
 
 CREATE, DELETE, METADATA = 19, 20, 3
@@ -27,7 +27,7 @@ def metadata(client: Client, *names: str, version: int = 12, create: bool = Fals
 
 def bury(started: Running, topic_id: Uuid) -> None:
     started.call(lambda: started.local.tombstone_written(topic_id))
-    started.run(started.partitions.changes.settle())
+    started.run(started.partitions.changes.drain())
 
 
 def asked(name: str, **fields: Any) -> dict[str, Any]:
@@ -270,12 +270,12 @@ def test_a_deletion_interrupted_before_the_rename_is_finished(tmp_path: Path) ->
 
 @pytest.mark.parametrize("name", ["a", "a.b-c_9", "x" * 249, "__consumer_offsets"])
 def test_good_names(name: str) -> None:
-    assert problem(name) is None
+    assert find_name_error(name) is None
 
 
 @pytest.mark.parametrize("name", ["", ".", "..", "x" * 250, "a b", "ä", "a/b", "a\n", "a:b"])
 def test_bad_names(name: str) -> None:
-    assert problem(name) is not None
+    assert find_name_error(name) is not None
 
 
 # Producer ids.

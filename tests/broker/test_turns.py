@@ -2,7 +2,7 @@
 
 import asyncio
 
-from tierd.broker.turns import in_turns
+from tierd.broker.turns import iter_yielding
 
 
 async def _gone_through(count: int, a_turn: int) -> list[str]:
@@ -16,7 +16,7 @@ async def _gone_through(count: int, a_turn: int) -> list[str]:
             await asyncio.sleep(0)
 
     beside = asyncio.create_task(others())
-    async for number in in_turns(range(count), a_turn):
+    async for number in iter_yielding(range(count), a_turn):
         happened.append(str(number))
     done.set()
     await beside
@@ -36,6 +36,6 @@ def test_a_thing_is_taken_only_when_its_turn_comes() -> None:
 
     async def without_the_last() -> list[int]:
         asyncio.get_running_loop().call_soon(row.pop)
-        return [number async for number in in_turns(row, 2)]
+        return [number async for number in iter_yielding(row, 2)]
 
     assert asyncio.run(without_the_last()) == [1, 2]

@@ -9,12 +9,12 @@ import pytest
 from broker.client import Client
 from broker.running import Running, running
 from kit.logs import batch
-from tierd.broker.problems import Kind, problems
-from tierd.config.coordination import Transactions
+from tierd.broker.problems import ProblemKind, list_problems
+from tierd.config.coordination import TransactionSettings
 from tierd.wire.api import ApiKey
 from tierd.wire.errors import ErrorCode
 
-ONE: dict[str, Any] = {"offsets_topic_partitions": 1, "transactions": Transactions(topic_partitions=1)}
+ONE: dict[str, Any] = {"offsets_topic_partitions": 1, "transactions": TransactionSettings(topic_partitions=1)}
 METADATA = "partition.metadata"
 
 
@@ -66,9 +66,9 @@ def test_all_of_it_is_read(tmp_path: Path, written: bytes) -> None:
         assert rows[0]["waiting"]["reason"] == "read-only"
         folders = [str(tmp_path / "data" / f"t-{number}") for number in (0, 1)]
         assert status["unidentified"] == folders
-        found_wrong = broker.call(lambda: problems(broker.partitions))
+        found_wrong = broker.call(lambda: list_problems(broker.partitions))
         assert [(problem.kind, problem.where) for problem in found_wrong] == [
-            (Kind.UNIDENTIFIED, one) for one in folders
+            (ProblemKind.UNIDENTIFIED, one) for one in folders
         ]
         assert all(problem.detail.startswith("read-only") for problem in found_wrong)
 
@@ -140,7 +140,7 @@ def test_two_directories_that_claim_one_partition_are_not_served(tmp_path: Path,
     with running(tmp_path, data_dirs=(tmp_path / "data", other), **ONE) as broker, Client(broker.address) as client:
         assert client.fetch("t", 0).error_code == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
         assert client.fetch("t", 0, 1).error_code == 0
-        found = broker.call(lambda: problems(broker.partitions))
+        found = broker.call(lambda: list_problems(broker.partitions))
         assert [problem.detail.split(":")[0] for problem in found] == ["not opened", "read-only", "not opened"]
 
 
@@ -153,4 +153,4 @@ def test_an_empty_folder_is_left_alone(tmp_path: Path) -> None:
 
 
 def unserved(broker: Running) -> list[str]:
-    return [problem.detail.split(":")[0] for problem in broker.call(lambda: problems(broker.partitions))]
+    return [problem.detail.split(":")[0] for problem in broker.call(lambda: list_problems(broker.partitions))]

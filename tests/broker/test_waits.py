@@ -11,7 +11,7 @@ from broker.client import Client, batch
 from broker.running import Running, settings
 from kit.clock import FakeClock
 from kit.slow_disk import SlowDisk
-from tierd.broker.waits import LONG_S, Wait, Waits, stands_at
+from tierd.broker.waits import SLOW_REQUEST_S, PendingRequest, SlowRequestLog, describe_await_chain
 from tierd.wire.api import ApiKey
 from tierd.wire.errors import ErrorCode
 
@@ -58,16 +58,16 @@ def test_a_produce_that_the_disk_does_not_answer(
             client.send(0, 9, transactional_id=None, acks=-1, timeout=5000, topic_data=rows)
         assert disk.stands.wait(60)
         patience = threading.Event()
-        while sum(c.work is not None for c in broker.call(lambda: list(broker.broker.server._connections))) < 3:
+        while sum(c.request_task is not None for c in broker.call(lambda: list(broker.broker.server._connections))) < 3:
             patience.wait(0.01)
         sweep(broker, after_s=0)
-        sweep(broker, after_s=LONG_S - 1)
+        sweep(broker, after_s=SLOW_REQUEST_S - 1)
         assert said(caplog) == []
         sweep(broker, after_s=1)
         sweep(broker, after_s=1)
         assert said(caplog) == [("PRODUCE", 2, 10)]
         assert "Work.answered" in vars(caplog.records[-1])["at"]
-        sweep(broker, after_s=LONG_S)
+        sweep(broker, after_s=SLOW_REQUEST_S)
         assert said(caplog)[1:] == [("PRODUCE", 2, 21)]
         disk.go.set()
         assert one.answer(0, 9).responses[0].partition_responses[0].error_code == ErrorCode.NONE
@@ -83,13 +83,19 @@ def test_what_stands_at_another_place_is_another_line(caplog: pytest.LogCaptureF
 
     caplog.set_level(logging.WARNING)
     first, second = outer(), innermost()
-    looks = Waits()
+    looks = SlowRequestLog()
     for _ in range(2):
-        looks.look([Wait(ApiKey.END_TXN, LONG_S, first), Wait(ApiKey.END_TXN, LONG_S, second), Wait(None, 99, second)])
+        looks.report(
+            [
+                PendingRequest(ApiKey.END_TXN, SLOW_REQUEST_S, first),
+                PendingRequest(ApiKey.END_TXN, SLOW_REQUEST_S, second),
+                PendingRequest(None, 99, second),
+            ]
+        )
     assert said(caplog) == [("END_TXN", 1, 10), ("END_TXN", 1, 10), ("?", 1, 99)]
-    looks.look([])
-    looks.look([Wait(ApiKey.END_TXN, LONG_S, first), Wait(ApiKey.JOIN_GROUP, 300, first)])
+    looks.report([])
+    looks.report([PendingRequest(ApiKey.END_TXN, SLOW_REQUEST_S, first), PendingRequest(ApiKey.JOIN_GROUP, 300, first)])
     assert said(caplog)[3:] == [("END_TXN", 1, 10)]
-    assert stands_at(first).endswith("outer")
+    assert describe_await_chain(first).endswith("outer")
     first.close()
     second.close()

@@ -9,9 +9,9 @@ import pytest
 from kit.followed import Beside
 from kit.logs import TOPIC_ID, TP, Opened, Place, fill, slice_bytes
 from tierd.base.ids import PartitionId, Uuid
-from tierd.broker.partitions import Partitions
+from tierd.broker.partitions import PartitionManager
 from tierd.broker.registry import Registry
-from tierd.broker.watched import Watched
+from tierd.broker.watched import WatchedTopics
 from tierd.config.resolve import TopicDefaults
 from tierd.remote.view import ArchivedPartition, ArchivedTopic, RemotePartition
 from tierd.storage.view import FollowedPartition
@@ -37,8 +37,8 @@ class Served:
         reader = Place(root / "reader")
         self.directory = reader.open()
         self.registry = Registry.open(root / "registry.sqlite")
-        self.partitions = Partitions(self.registry, [self.directory], TopicDefaults(tiering=True), reader.clock)
-        self.watched = Watched(self.partitions, self.directory)
+        self.partitions = PartitionManager(self.registry, [self.directory], TopicDefaults(tiering=True), reader.clock)
+        self.watched = WatchedTopics(self.partitions, self.directory)
         self.beside = Beside(written.log, self.directory)
         self.writer = written.log
 
@@ -121,7 +121,7 @@ def test_whoever_waits_is_woken_when_the_end_moves(served: Served) -> None:
     partition = served.partitions.get("t", 0)
     assert partition is not None
     woken: list[int] = []
-    partition.wait(lambda: woken.append(partition.log.log_end))
+    partition.add_waiter(lambda: woken.append(partition.log.log_end))
     fill(served.writer, 1)
     served.follow()
     assert woken == [12]

@@ -17,7 +17,7 @@ from broker.client import Client, batch
 from broker.running import Running, running
 from tierd.wire.api import ApiKey, has_flexible_header
 from tierd.wire.errors import ErrorCode as E
-from tierd.wire.schema import Input, reader, shapes
+from tierd.wire.schema import DecodeCursor, field_specs, get_reader
 from wire.frames import Recorded, recorded
 
 ANSWERS = {frame.name.removesuffix(".response"): frame for frame in recorded("response", served=False)}
@@ -59,7 +59,7 @@ NOT_MADE = {E.UNKNOWN_TOPIC_OR_PARTITION}
 def answer(api_key: int, version: int, raw: bytes) -> Any:
     schema = load_response_schema(api_key, version)
     head = 5 if has_flexible_header(api_key, version) else 4
-    return reader(schema)(Input(memoryview(raw), head))
+    return get_reader(schema)(DecodeCursor(memoryview(raw), head))
 
 
 def recorded_topics() -> dict[str, tuple[bytes | None, int]]:
@@ -135,7 +135,7 @@ def differences(key: ApiKey, ours: Any, theirs: Any, path: str) -> Iterator[str]
 
 def _of_entities(key: ApiKey, ours: Any, theirs: Any, path: str) -> Iterator[str]:
     assert type(ours) is type(theirs)
-    names = [shape.name for shape in shapes(type(theirs))]
+    names = [shape.name for shape in field_specs(type(theirs))]
     for name in names:
         if re.search("error_code$", name):
             code, other = E(int(getattr(ours, name))), E(int(getattr(theirs, name)))

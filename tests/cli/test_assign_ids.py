@@ -14,11 +14,11 @@ from kit.archived import tree
 from kit.cli import tierd
 from kit.clock import FakeClock
 from kit.log_dirs import CLUSTER_ID, Importing, expected, v2, write_partition
-from tierd.config.model import Remote
+from tierd.config.model import RemoteSettings
 from tierd.daemon import assign_ids
-from tierd.daemon.topic_ids import of_bucket, of_catalog
+from tierd.daemon.topic_ids import bucket_source, catalog_source
 from tierd.storage.disk import PosixDisk
-from tierd.storage.identity import topic_id_of
+from tierd.storage.identity import read_topic_id
 from tierd.wire.api import ApiKey
 
 
@@ -36,7 +36,7 @@ def assign(place, *options):
 
 
 def ids(place):
-    return {str(topic_id_of(place.source / name)) for name in ("t-0", "t-1")}
+    return {str(read_topic_id(place.source / name)) for name in ("t-0", "t-1")}
 
 
 def test_id_of_an_imported_history_is_reused(place):
@@ -62,8 +62,8 @@ def test_id_that_kafka_added_later_gives_way_to_the_archived_one(place):
 
 def test_other_records_get_a_new_id_and_are_never_matched_by_name(place):
     assert place.run()[0] == 0
-    assert list(of_bucket(Remote(url=place.remote), PosixDisk(), FakeClock())("t")) == []
-    assert list(of_catalog(place.state / "catalog.sqlite")("t")) == []
+    assert list(bucket_source(RemoteSettings(url=place.remote), PosixDisk(), FakeClock())("t")) == []
+    assert list(catalog_source(place.state / "catalog.sqlite")("t")) == []
     for name in ("t-0", "t-1"):
         write_partition(place.source, name, [0, 30], partial(v2, content="other"), with_id=False)
     code, (result,) = assign(place, "--remote", place.remote)
@@ -73,7 +73,7 @@ def test_other_records_get_a_new_id_and_are_never_matched_by_name(place):
 
 @pytest.mark.parametrize("written", [0, 1])
 def test_interrupted_run_is_finished_with_the_same_id(place, monkeypatch, written):
-    publish, calls = assign_ids.publish, []
+    publish, calls = assign_ids.write_atomically, []
 
     def crash(*arguments):
         if len(calls) == written:
@@ -81,7 +81,7 @@ def test_interrupted_run_is_finished_with_the_same_id(place, monkeypatch, writte
         calls.append(publish(*arguments))
 
     with monkeypatch.context() as patch:
-        patch.setattr(assign_ids, "publish", crash)
+        patch.setattr(assign_ids, "write_atomically", crash)
         assert tierd(place.capsys, "assign-ids", "--data", place.source, "--remote", place.remote).code == 1
     assert assign(place, "--remote", place.remote)[0] == 0
     (history,) = json.loads((place.bucket / "tierd" / "ids" / "t.json").read_bytes())["histories"]
@@ -93,7 +93,7 @@ def test_duplicate_partition_is_refused_and_other_topics_proceed(place):
     other = write_partition(place.root / "second", "u-0", [0, 10], with_id=False)
     code, (refused, done) = assign(place, "--data", place.root / "second", "--state", place.state)
     assert (code, "same partition" in refused["error"], ids(place)) == (1, True, {"None"})
-    assert str(topic_id_of(other)) == done["topic_id"]
+    assert str(read_topic_id(other)) == done["topic_id"]
 
 
 def test_groups_work_without_an_id_of_the_offsets_topic(tmp_path, caplog):

@@ -7,9 +7,9 @@ import pytest
 
 from kit.cli import answering, tierd
 from tierd.config.prices import Prices
-from tierd.remote.meter import Used
+from tierd.remote.meter import RequestUsage
 from tierd.tiering.costs import cost_document
-from tierd.tiering.usage import StoredRow, UsageBook, UsageRow
+from tierd.tiering.usage import StoredRow, UsageDatabase, UsageRow
 
 ROWS = [UsageRow("2026-12", "t", "PutObject", 1234, 1536, 0), UsageRow("2026-12", "", "ListObjectsV2", 1, 0, 0)]
 
@@ -39,8 +39,8 @@ def test_without_a_daemon_it_reads_the_book(capsys: pytest.CaptureFixture[str], 
     state.mkdir()
     ended = tierd(capsys, "cost", "--state", state, "--json")
     assert json.loads(ended.out)["total"]["requests"] == 0
-    book = UsageBook.open(state / "usage.sqlite")
-    book.add("2026-11", {("t", "PutObject"): Used(7, 8, 0)})
+    book = UsageDatabase.open(state / "usage.sqlite")
+    book.add("2026-11", {("t", "PutObject"): RequestUsage(7, 8, 0)})
     book.close()
     ended = tierd(capsys, "cost", "--state", state, "--json", "--month", "2026-11")
     assert json.loads(ended.out)["total"]["requests"] == 7

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from kit.cli import tierd
-from tierd.cli.daemon_process import DaemonProcess, DidNotStart
-from tierd.cli.demo_traffic import RECORD_BYTES, Tally, TrafficFailed, check, value_of
+from tierd.cli.daemon_process import DaemonProcess, DaemonStartFailed
+from tierd.cli.demo_traffic import RECORD_BYTES, ReadCounts, TrafficFailed, check_record, value_of
 
 
 @dataclass
@@ -41,9 +41,9 @@ def test_records_are_told_apart_and_have_their_size() -> None:
 
 
 def test_right_records_are_counted_by_tier() -> None:
-    tally = Tally()
+    tally = ReadCounts()
     for offset in range(3):
-        check(Received(offset * 4 + 2, offset), tally, {2: 2})
+        check_record(Received(offset * 4 + 2, offset), tally, {2: 2})
     assert (tally.remote_records, tally.local_records) == (2, 1)
     assert tally.remote_bytes == 2 * RECORD_BYTES
 
@@ -60,19 +60,19 @@ def test_right_records_are_counted_by_tier() -> None:
 )
 def test_a_wrong_record_is_noticed(wrong: Received) -> None:
     with pytest.raises(TrafficFailed, match="expected the record sent at offset 0"):
-        check(wrong, Tally(), {2: 0})
+        check_record(wrong, ReadCounts(), {2: 0})
 
 
 def test_a_record_that_comes_twice_is_noticed() -> None:
-    tally = Tally()
-    check(Received(2, 0), tally, {2: 0})
+    tally = ReadCounts()
+    check_record(Received(2, 0), tally, {2: 0})
     with pytest.raises(TrafficFailed):
-        check(Received(2, 0), tally, {2: 0})
+        check_record(Received(2, 0), tally, {2: 0})
 
 
 def test_a_daemon_that_does_not_start_says_why(tmp_path: Path) -> None:
     daemon = DaemonProcess(tmp_path / "data", remote="file:bucket", log=tmp_path / "log", sets={"num.partitions": "0"})
-    with pytest.raises(DidNotStart, match=r"num\.partitions"), daemon:
+    with pytest.raises(DaemonStartFailed, match=r"num\.partitions"), daemon:
         raise AssertionError("it started")
 
 

@@ -12,7 +12,7 @@ from click.testing import CliRunner, Result
 from kit.golden import golden
 from tierd.cli.dump import dump
 from tierd.storage.batch import encode_batch
-from tierd.storage.dump import Line, as_text
+from tierd.storage.dump import DumpLine, as_text
 from tierd.storage.records import Record
 
 KAFKA = golden("kafka")
@@ -102,8 +102,8 @@ def test_values_are_text_or_base64(tmp_path: Path) -> None:
 
 
 def test_nothing_that_a_terminal_would_obey() -> None:
-    assert "\x1b" not in as_text(Line("record", {"key": "a\x1b[2J", "value": "b\x9b2J"}))
-    assert "\x9b" not in as_text(Line("record", {"key": "a\x1b[2J", "value": "b\x9b2J"}))
+    assert "\x1b" not in as_text(DumpLine("record", {"key": "a\x1b[2J", "value": "b\x9b2J"}))
+    assert "\x9b" not in as_text(DumpLine("record", {"key": "a\x1b[2J", "value": "b\x9b2J"}))
 
 
 def test_a_missing_path_is_a_wrong_argument() -> None:

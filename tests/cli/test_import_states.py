@@ -182,7 +182,7 @@ def test_replacement_survives_a_kill_before_the_old_segment_is_retired(place, mo
     import_without_middle_segment(place)
     write_partition(place.source, "t-0", BOUNDS)
     with monkeypatch.context() as patch:
-        patch.setattr(Catalog, "deleting", lambda *_, **__: None)
+        patch.setattr(Catalog, "mark_delete_started", lambda *_, **__: None)
         patch.setattr(Catalog, "dirty_heads", lambda _: [])
         place.run("--active")
     assert bases(place.bucket, "t") == [0, 0, 20]

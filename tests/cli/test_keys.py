@@ -9,8 +9,8 @@ import pytest
 from kit.cli import answering, tierd
 from tierd.config.encryption import Encryption
 from tierd.remote import oaep
-from tierd.remote.keyring import load_ring
-from tierd.remote.manifest import Encryption as Named
+from tierd.remote.keyring import load_key_ring
+from tierd.remote.manifest import ManifestEncryption as Named
 
 ROWS = [
     {"id": "a", "active": True, "file": "/k/a.pem", "segments": 3, "bytes": 5 << 20},
@@ -75,7 +75,7 @@ def test_a_new_key_is_made_for_its_owner_alone(capsys: pytest.CaptureFixture[str
     assert "PRIVATE KEY" in pem
     assert "PUBLIC KEY" in (tmp_path / "key7.pem.pub").read_text()
     assert not any(line in ended.out + ended.err for line in pem.splitlines())
-    ring = load_ring([file], "key7")
+    ring = load_key_ring([file], "key7")
     made = ring.new_secret()
     assert made is not None
     secret, named = made

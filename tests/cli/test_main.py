@@ -9,7 +9,7 @@ import pytest
 
 from kit.cli import tierd
 from tierd import __version__
-from tierd.cli.main import VERBS, run
+from tierd.cli.main import COMMANDS, run
 
 WATCH = ("serve", "--mode", "watch", "--data", "d", "--node-id", "1", "--bootstrap", ":9092", "--remote", "file:b")
 
@@ -21,7 +21,7 @@ def test_version(capsys: pytest.CaptureFixture[str]) -> None:
 def test_no_verb_shows_them_all(capsys: pytest.CaptureFixture[str]) -> None:
     ended = tierd(capsys)
     assert ended.code == 0
-    assert all(f"  {verb} " in ended.out for verb in VERBS)
+    assert all(f"  {verb} " in ended.out for verb in COMMANDS)
 
 
 def test_a_group_alone_shows_its_verbs(capsys: pytest.CaptureFixture[str]) -> None:
@@ -30,7 +30,7 @@ def test_a_group_alone_shows_its_verbs(capsys: pytest.CaptureFixture[str]) -> No
     assert [line.split()[0] for line in ended.out.splitlines()[-4:-2]] == ["reload", "show"]
 
 
-@pytest.mark.parametrize("verb", VERBS)
+@pytest.mark.parametrize("verb", COMMANDS)
 def test_every_verb_has_help(capsys: pytest.CaptureFixture[str], verb: str) -> None:
     ended = tierd(capsys, verb, "--help")
     assert ended.code == 0

@@ -48,8 +48,8 @@ def place(tmp_path: Path, remotely: Remotely) -> Path:
         archive = read_archive(bench.store, bench.keys)
         await bench.close()
         registry = Registry.open(tmp_path / "state" / "registry.sqlite")
-        state.remember_remote(registry, remotely.url)
-        state.remember_archive(registry, archive.archive_id if archive else None)
+        state.record_url(registry, remotely.url)
+        state.record_archive_id(registry, archive.archive_id if archive else None)
         registry.close()
 
     asyncio.run(run())

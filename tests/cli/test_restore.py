@@ -20,7 +20,7 @@ from tierd.remote.open import Bucket
 from tierd.remote.topics import TopicFile, put_topic
 from tierd.storage.disk import PosixDisk
 from tierd.storage.metadata import parse_partition_metadata
-from tierd.tiering.restore.journal import Asked, End, Journal, keep
+from tierd.tiering.restore.journal import EndOffset, RestoreJournal, RestoreRequest, save_journal
 from tiering.restore.test_bootstrap import FORMATTED
 
 PLAIN = Uuid.parse("pysNnPZjQveUrPTnyXRpQQ")
@@ -179,9 +179,9 @@ def test_to_given_offsets(verb: Verb, tmp_path: Path) -> None:
 def test_a_cut_stays_where_the_first_run_has_found_it(verb: Verb) -> None:
     """The bucket had less then."""
     verb.state.mkdir()
-    asked = Asked(url=verb.there.url, until_ms=4_000_000_000_000)
-    ends = (End(topic="plain", partition=0, offset=180), End(topic="txn", partition=0, offset=216))
-    keep(PosixDisk(), verb.state / RESTORE, Journal(asked=asked, ends=ends))
+    asked = RestoreRequest(url=verb.there.url, until_ms=4_000_000_000_000)
+    ends = (EndOffset(topic="plain", partition=0, offset=180), EndOffset(topic="txn", partition=0, offset=216))
+    save_journal(PosixDisk(), verb.state / RESTORE, RestoreJournal(asked=asked, ends=ends))
     refused = verb("--until", "1970-01-01T00:00:00.001Z")
     assert (refused.code, "until 4000000000000 ms): repeat that command" in refused.err) == (4, True)
     ended = verb("--json", "--until", "4000000000000")

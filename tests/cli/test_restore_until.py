@@ -2,8 +2,8 @@
 
 import pytest
 
-from tierd.base.errors import Usage
-from tierd.cli.restore_bounds import moment_ms
+from tierd.base.errors import UsageError
+from tierd.cli.restore_bounds import parse_time_ms
 
 
 @pytest.mark.parametrize(
@@ -18,7 +18,7 @@ from tierd.cli.restore_bounds import moment_ms
     ],
 )
 def test_unambiguous_time_is_accepted(text, expected_ms):
-    assert moment_ms(text) == expected_ms
+    assert parse_time_ms(text) == expected_ms
 
 
 @pytest.mark.parametrize(
@@ -39,5 +39,5 @@ def test_unambiguous_time_is_accepted(text, expected_ms):
     ],
 )
 def test_number_that_is_not_plausible_as_milliseconds_is_refused(text, advice):
-    with pytest.raises(Usage, match=advice):
-        moment_ms(text)
+    with pytest.raises(UsageError, match=advice):
+        parse_time_ms(text)

@@ -11,7 +11,7 @@ from rich.console import Console
 
 from kit.cli import answering, tierd
 from kit.golden import golden
-from tierd.cli.status import table_of
+from tierd.cli.status import terminal_table
 
 COLUMNS = {
     "topic",
@@ -83,7 +83,7 @@ def test_a_terminal_sees_all_of_it_within_its_width() -> None:
     rows = [["orders-3", "0", "70", "80", "90", "1.5 KiB", "10.0 MiB", "1d 2h", "active: [why] " * 9]]
     rows.append(["t" * 249 + "-3", *rows[0][1:]])
     console = Console(width=80, file=StringIO())
-    console.print(table_of(rows))
+    console.print(terminal_table(rows))
     assert isinstance(console.file, StringIO)
     lines = console.file.getvalue().splitlines()
     assert max(map(len, lines)) <= 80

@@ -8,16 +8,19 @@ import pytest
 
 from kit.cli import answering, tierd
 from tierd.broker.registry import Registry
-from tierd.broker.sasl.scram import Mechanism, matches
-from tierd.broker.sasl.users import credentials
+from tierd.broker.sasl.scram import Mechanism, verify_password
+from tierd.broker.sasl.users import read_credentials
 
 
 def kept(state: Path) -> dict[str, bool]:
     """Each credential as text, and whether the password is `secret`."""
     registry = Registry.open(state / "registry.sqlite")
     try:
-        found = credentials(registry)
-        return {f"{user} {one.text}": matches(one, credential, "secret") for (user, one), credential in found.items()}
+        found = read_credentials(registry)
+        return {
+            f"{user} {one.text}": verify_password(one, credential, "secret")
+            for (user, one), credential in found.items()
+        }
     finally:
         registry.close()
 

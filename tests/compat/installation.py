@@ -26,7 +26,7 @@ from kit.ports import free_ports
 from kit.tiers import http, until
 from kit.watching import Watcher
 from tierd.base.ids import Uuid
-from tierd.daemon.identity import identity
+from tierd.daemon.identity import new_identity
 
 RELEASES = Path(__file__).with_name("releases")
 WRITTEN_AT = Path("/tmp/tierd-release")
@@ -126,7 +126,7 @@ def unpack(release, mode, root, capsys=None, checkout=None):
         registry.execute("UPDATE meta SET value = replace(value, ?, ?)", (str(WRITTEN_AT / mode), str(root)))
     for path in (root / "bucket" / "tierd" / "owner").glob("*.json"):
         claim = json.loads(path.read_bytes())
-        holder = identity(Uuid.parse(claim["holder"]["directory_id"]), (root / "data").stat().st_ino).holder
+        holder = new_identity(Uuid.parse(claim["holder"]["directory_id"]), (root / "data").stat().st_ino).holder
         claim["holder"] |= {"inode": holder.inode, "machine_id": holder.machine_id}
         written = path.stat()
         path.write_text(json.dumps(claim))

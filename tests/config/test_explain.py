@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from tierd.config.explain import adopted, cautions, explain
-from tierd.config.load import Options, load
+from tierd.config.explain import explain, explain_adopted, find_warnings
+from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import Settings
 
 
@@ -14,7 +14,7 @@ def summary(*sets: str, remote: str | None = "file:/archive") -> list[str]:
 
 
 def _settings(*sets: str, remote: str | None = "file:/archive") -> Settings:
-    return load(Options(data=(Path("/d"),), state=Path("/s"), remote=remote, sets=sets))
+    return load(CommandLineOptions(data=(Path("/d"),), state=Path("/s"), remote=remote, sets=sets))
 
 
 def test_default_summary_has_unlimited_remote_retention() -> None:
@@ -35,7 +35,10 @@ def test_summary_without_a_bucket() -> None:
 
 
 def test_summary_of_adopted_topics() -> None:
-    assert adopted(_settings()) == "topics adopted from Kafka: local retention: unlimited; remote retention: unlimited"
+    assert (
+        explain_adopted(_settings())
+        == "topics adopted from Kafka: local retention: unlimited; remote retention: unlimited"
+    )
 
 
 @pytest.mark.parametrize(
@@ -43,15 +46,15 @@ def test_summary_of_adopted_topics() -> None:
     [("s3://b/x", True), ("s3://b/x/y", True), ("s3://b/x/", False), ("s3://b/", False), ("s3://b", False)],
 )
 def test_warns_about_a_prefix_without_trailing_slash(url: str, cautioned: bool) -> None:
-    assert [f'write "{url}/"' in line for line in cautions(_settings(remote=url))] == [True] * cautioned
-    assert not cautions(_settings(remote="file:/archive"))
+    assert [f'write "{url}/"' in line for line in find_warnings(_settings(remote=url))] == [True] * cautioned
+    assert not find_warnings(_settings(remote="file:/archive"))
 
 
 def test_warns_about_cleartext_passwords() -> None:
     sets = ("listener.security.protocol=SASL_PLAINTEXT", "listener.sasl.enabled.mechanisms=PLAIN,SCRAM-SHA-256")
-    (line,) = cautions(_settings(*sets, "listener.address=h:1"))
+    (line,) = find_warnings(_settings(*sets, "listener.address=h:1"))
     assert line == "listener SASL_PLAINTEXT: PLAIN sends passwords over the network unencrypted; use SASL_SSL"
-    assert not cautions(_settings(*sets))
+    assert not find_warnings(_settings(*sets))
 
 
 @pytest.mark.parametrize(
@@ -86,6 +89,6 @@ def test_summary_shows_each_retention_limit(sets: list[str], line: str) -> None:
     ],
 )
 def test_warns_about_ineffective_authorizer_settings(sets: tuple[str, ...], expected: str | None) -> None:
-    warnings = cautions(_settings(*sets))
+    warnings = find_warnings(_settings(*sets))
     assert len(warnings) == (expected is not None)
     assert expected is None or expected in warnings[0]

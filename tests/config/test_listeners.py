@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tierd.config.load import Options, SettingsError, load
+from tierd.config.load import CommandLineOptions, SettingsError, load
 from tierd.config.model import Settings
 from tierd.config.places import HostPort
 
@@ -33,7 +33,7 @@ ssl.certificate.location = "tls/other.pem"
 def settings_of(tmp_path: Path, text: str, *sets: str) -> Settings:
     path = tmp_path / "tierd.toml"
     path.write_text(text)
-    return load(Options(config=path, sets=sets), base=tmp_path)
+    return load(CommandLineOptions(config=path, sets=sets), base=tmp_path)
 
 
 def problems(tmp_path: Path, text: str, *sets: str) -> str:

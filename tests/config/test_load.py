@@ -6,7 +6,7 @@ import pytest
 from pydantic import ValidationError
 
 from tierd.config.listeners import Listener
-from tierd.config.load import Options, SettingsError, load
+from tierd.config.load import CommandLineOptions, SettingsError, load
 from tierd.config.model import Settings, daemon_settings
 from tierd.config.places import HostPort, absolute_bucket
 from tierd.config.topic import MIB
@@ -45,7 +45,7 @@ def from_file(tmp_path: Path, text: str, **more: object) -> Settings:
     path = tmp_path / "etc" / "tierd.toml"
     path.parent.mkdir(exist_ok=True)
     path.write_text(text)
-    return load(Options(config=path, **more), base=tmp_path)  # type: ignore[arg-type]
+    return load(CommandLineOptions(config=path, **more), base=tmp_path)  # type: ignore[arg-type]
 
 
 def problems(tmp_path: Path, text: str = 'data = "d"', **more: object) -> list[str]:
@@ -98,7 +98,7 @@ def test_command_line_overrides_the_file(tmp_path: Path) -> None:
 
 def test_set_option_accepts_topic_and_default_settings(tmp_path: Path) -> None:
     settings = load(
-        Options(
+        CommandLineOptions(
             data=(Path("d"),),
             sets=('topics."a.b".retention.ms=1d', "topics.c.segment.bytes=2MiB", "defaults.flush.ms=1s"),
         ),
@@ -111,7 +111,7 @@ def test_set_option_accepts_topic_and_default_settings(tmp_path: Path) -> None:
 def test_default_state_dir_is_next_to_the_resolved_data_dir(tmp_path: Path) -> None:
     (tmp_path / "real").mkdir()
     (tmp_path / "link").symlink_to(tmp_path / "real")
-    settings = load(Options(data=(Path("link"),)), base=tmp_path)
+    settings = load(CommandLineOptions(data=(Path("link"),)), base=tmp_path)
     assert settings.data_dirs == (tmp_path / "link",)
     assert settings.state_dir == Path(f"{(tmp_path / 'real').resolve()}.tierd")
     assert settings.control_socket.name == "control.sock"
@@ -192,8 +192,8 @@ def test_anonymous_listening_can_be_enabled(tmp_path: Path) -> None:
 
 def test_data_dir_is_required_unless_a_state_dir_is_given(tmp_path: Path) -> None:
     with pytest.raises(SettingsError, match="no data directory given"):
-        load(Options(), base=tmp_path)
-    assert load(Options(state=Path("s")), base=tmp_path).state_dir == tmp_path / "s"
+        load(CommandLineOptions(), base=tmp_path)
+    assert load(CommandLineOptions(state=Path("s")), base=tmp_path).state_dir == tmp_path / "s"
 
 
 @pytest.mark.parametrize("text", ["data = ", "\x00", 'data = "d"\ndata = "e"'])
@@ -203,7 +203,7 @@ def test_invalid_toml_is_reported(tmp_path: Path, text: str) -> None:
 
 def test_missing_config_file_is_reported(tmp_path: Path) -> None:
     with pytest.raises(SettingsError, match="cannot read the file: No such file"):
-        load(Options(config=Path("none.toml"), data=(Path("d"),)), base=tmp_path)
+        load(CommandLineOptions(config=Path("none.toml"), data=(Path("d"),)), base=tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -244,5 +244,5 @@ def test_every_setting_has_a_unique_path_and_a_valid_default() -> None:
 )
 def test_invalid_or_overlapping_file_bucket_is_rejected(tmp_path: Path, url: str) -> None:
     with pytest.raises(SettingsError) as caught:
-        load(Options(data=(Path("data"),), remote=url), base=tmp_path)
+        load(CommandLineOptions(data=(Path("data"),), remote=url), base=tmp_path)
     assert caught.value.problems[0].path == "remote.url"

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tierd.config.principal_rules import mapped, parse_rules
+from tierd.config.principal_rules import map_principal, parse_rules
 
 DN = "CN=Duke,OU=ServiceUsers,O=Org,C=US"
 
@@ -23,7 +23,7 @@ DN = "CN=Duke,OU=ServiceUsers,O=Org,C=US"
     ],
 )
 def test_rules_map_subjects_like_kafka(rules: str, name: str, user: str | None) -> None:
-    assert mapped(parse_rules(rules), name) == user
+    assert map_principal(parse_rules(rules), name) == user
 
 
 @pytest.mark.parametrize(

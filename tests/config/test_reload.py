@@ -4,15 +4,15 @@ from pathlib import Path
 
 import pytest
 
-from tierd.config.load import Options, SettingsError, load
+from tierd.config.load import CommandLineOptions, SettingsError, load
 from tierd.config.model import Settings, daemon_settings
-from tierd.config.reload import LIVE, changes, is_live, taken
+from tierd.config.reload import LIVE, apply_live_settings, find_changes, is_live
 
 
 def settings(tmp_path: Path, text: str = "") -> Settings:
     file = tmp_path / "tierd.toml"
     file.write_text(f'data = "d"\n{text}')
-    return load(Options(config=file), need_data=True)
+    return load(CommandLineOptions(config=file), need_data=True)
 
 
 def test_every_live_path_matches_a_setting() -> None:
@@ -28,7 +28,7 @@ def test_live_changes_are_applied_and_others_reported(tmp_path: Path) -> None:
     )
     text = 'prices.egress = 0.5\nremote.verify.window = "01:00-02:00"\nremote.s3.secret.access.key = "hush"'
     wanted = settings(tmp_path, f"{text}\n[defaults]\nretention.ms = 7")
-    found = {change.path: (change.before, change.after, change.live) for change in changes(now, wanted)}
+    found = {change.path: (change.before, change.after, change.live) for change in find_changes(now, wanted)}
     assert found.pop("listeners.OTHER.address") == ("127.0.0.1:1", "not set", False)
     assert {path: change for path, change in found.items() if not path.startswith("listeners.")} == {
         "prices.egress": ("0.09", "0.5", True),
@@ -38,16 +38,16 @@ def test_live_changes_are_applied_and_others_reported(tmp_path: Path) -> None:
         "defaults.retention.ms": ("not set", "7", False),
         'topics."t".retention.ms': ("9", "not set", False),
     }
-    applied = taken(now, wanted)
+    applied = apply_live_settings(now, wanted)
     assert (applied.prices.egress, applied.remote.verify.window) == (0.5, "01:00-02:00")
-    assert {change.path for change in changes(applied, wanted)} == {
-        change.path for change in changes(now, wanted) if not change.live
+    assert {change.path for change in find_changes(applied, wanted)} == {
+        change.path for change in find_changes(now, wanted) if not change.live
     }
-    assert changes(now, now) == ()
+    assert find_changes(now, now) == ()
 
 
 def test_live_change_that_conflicts_with_a_running_setting_is_rejected(tmp_path: Path) -> None:
     now = settings(tmp_path, 'tierd.disk.reserve.bytes = "2GiB"')
     wanted = settings(tmp_path, 'tierd.disk.evict.bytes = "1GiB"\ntierd.disk.drop.bytes = "1GiB"')
     with pytest.raises(SettingsError, match="must be above"):
-        taken(now, wanted)
+        apply_live_settings(now, wanted)

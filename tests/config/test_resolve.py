@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tierd.config.resolve import InForce, Source, TopicDefaults
+from tierd.config.resolve import EffectiveSetting, Source, TopicDefaults
 from tierd.config.topic import DAY_MS, TopicSettings
 from tierd.config.topic_rules import TopicConfigError
 
@@ -109,11 +109,11 @@ def test_effective_settings_report_their_source() -> None:
         setting.name: setting
         for setting in layers.in_force("t", {"retention.ms": "1000", "compression.zstd.level": "7"})
     }
-    assert found["segment.bytes"] == InForce("segment.bytes", SMALL, Source.SET)
-    assert found["retention.ms"] == InForce("retention.ms", "1000", Source.TOPIC)
-    assert found["compression.zstd.level"] == InForce("compression.zstd.level", "7", Source.TOPIC)
-    assert found["preallocate"] == InForce("preallocate", "false", Source.BUILT_IN)
-    assert found["remote.storage.enable"] == InForce("remote.storage.enable", "false", Source.FORCED)
+    assert found["segment.bytes"] == EffectiveSetting("segment.bytes", SMALL, Source.SET)
+    assert found["retention.ms"] == EffectiveSetting("retention.ms", "1000", Source.TOPIC)
+    assert found["compression.zstd.level"] == EffectiveSetting("compression.zstd.level", "7", Source.TOPIC)
+    assert found["preallocate"] == EffectiveSetting("preallocate", "false", Source.BUILT_IN)
+    assert found["remote.storage.enable"] == EffectiveSetting("remote.storage.enable", "false", Source.FORCED)
 
 
 LIMITS = st.sampled_from(["-2", "-1", "0", "1000", "2000"])

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from tierd.config.explain import cautions, explain
+from tierd.config.explain import explain, find_warnings
 from tierd.config.kafka_config import parse_kafka_config
-from tierd.config.load import Options, SettingsError, load
+from tierd.config.load import CommandLineOptions, SettingsError, load
 from tierd.config.model import WATCH, Settings
 from tierd.config.places import HostPort
 from tierd.config.watch import Watch
@@ -28,7 +28,7 @@ def load_watch(tmp_path: Path, server: str | None = SERVER, *sets: str, **more: 
         path.write_text(server.replace("{0}", str(tmp_path)))
         more["kafka_config"] = path
     given = {"remote": "file:/archive", "mode": WATCH, "sets": sets, **more}
-    return load(Options(**given), base=tmp_path, need_data=True)  # type: ignore[arg-type]
+    return load(CommandLineOptions(**given), base=tmp_path, need_data=True)  # type: ignore[arg-type]
 
 
 def problems(*given: object, **more: object) -> list[str]:
@@ -60,8 +60,8 @@ def test_default_state_dir_is_next_to_the_resolved_log_dir(tmp_path: Path) -> No
 
 
 def test_warns_that_descriptor_pins_do_not_survive_a_restart(tmp_path: Path) -> None:
-    assert not cautions(load_watch(tmp_path, state=tmp_path / "state"))
-    (warning,) = cautions(load_watch(tmp_path, SERVER, "watch.pin=descriptors", state=tmp_path / "state"))
+    assert not find_warnings(load_watch(tmp_path, state=tmp_path / "state"))
+    (warning,) = find_warnings(load_watch(tmp_path, SERVER, "watch.pin=descriptors", state=tmp_path / "state"))
     assert "are lost if tierd" in warning
 
 

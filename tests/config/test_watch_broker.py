@@ -5,7 +5,7 @@ import pytest
 from tierd.config import broker_ports
 from tierd.config.explain import explain
 from tierd.config.kafka_config import parse_kafka_config
-from tierd.config.load import Options, SettingsError, load
+from tierd.config.load import CommandLineOptions, SettingsError, load
 from tierd.config.places import HostPort
 
 
@@ -17,7 +17,7 @@ def load_watch(tmp_path, monkeypatch):
     def load_watch(properties, *sets, broker_id="broker.id=1", **options):
         path = tmp_path / "server.properties"
         path.write_text(f"{broker_id}\r\nlog.dirs={tmp_path}/a,{tmp_path}/b\r\n{properties}\r\n")
-        given = Options(mode="watch", remote="file:/archive", kafka_config=path, sets=sets, **options)
+        given = CommandLineOptions(mode="watch", remote="file:/archive", kafka_config=path, sets=sets, **options)
         return load(given, base=tmp_path, need_data=True)
 
     return load_watch
@@ -48,7 +48,9 @@ def test_default_port_moves_only_on_a_collision(load_watch, properties, port):
 
 
 def test_default_port_moves_for_a_local_bootstrap_address(tmp_path):
-    options = Options(mode="watch", remote="file:/archive", data=(tmp_path / "a",), node_id=1, bootstrap=":9092")
+    options = CommandLineOptions(
+        mode="watch", remote="file:/archive", data=(tmp_path / "a",), node_id=1, bootstrap=":9092"
+    )
     assert load(options).listener.port == 9192
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from tierd.base.ids import Uuid
 from tierd.remote import crc
-from tierd.remote.errors import Damaged, NotFound, PreconditionFailed, RemoteUnavailable, RequestRefused
+from tierd.remote.errors import NotFound, PreconditionFailed, RemoteUnavailable, RequestRefused, TransferCorrupted
 from tierd.remote.keys import Keys, ObjectKind, SegmentName
 from tierd.remote.s3 import S3Store
 from tierd.remote.store import PIECE_BYTES, ObjectInfo, ObjectStore
@@ -125,7 +125,7 @@ class TestObjectStore:
         assert store.delete(["nowhere/at-all"])[0].refused is None
 
     def test_wrong_checksum_is_not_stored(self, store: ObjectStore) -> None:
-        with pytest.raises(Damaged):
+        with pytest.raises(TransferCorrupted):
             store.put("bad", b"hello", crc32c=1)
         with pytest.raises(NotFound):
             store.head("bad")

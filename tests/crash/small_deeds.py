@@ -13,9 +13,9 @@ from kit.tierer_bench import SETTINGS, Bench, no_report, who
 from tierd.base.clock import SystemClock
 from tierd.base.disk import Disk
 from tierd.cli.main import run
-from tierd.config.model import Remote
+from tierd.config.model import RemoteSettings
 from tierd.config.topic import DAY_MS
-from tierd.remote.keyring import load_ring
+from tierd.remote.keyring import load_key_ring
 from tierd.remote.open import Bucket, open_store
 from tierd.storage.view import PartitionView
 from tierd.tiering.options import TopicState
@@ -27,7 +27,7 @@ PARTITION = "codec-none-0"
 _SETTINGS = replace(SETTINGS, retention_ms=None, tierd_delete_delay_ms=0)
 _IN_PARTS = {"part_bytes": 4096}
 """Less than a segment has, and than S3 takes."""
-ring_of = cache(load_ring)
+ring_of = cache(load_key_ring)
 
 
 async def copy(bench: Bench, view: PartitionView) -> None:
@@ -39,7 +39,7 @@ async def delete_oldest(bench: Bench, view: PartitionView) -> None:
     kept_bytes = view.closed[-1].size_bytes + view.active_bytes
     bench.local.set(view.id, settings=replace(view.settings, retention_bytes=kept_bytes))
     await bench.tierer.retention.tick()
-    await bench.tierer.retention.deleting.tick()
+    await bench.tierer.retention.deleter.tick()
 
 
 async def delete_topic(bench: Bench, view: PartitionView) -> None:
@@ -49,7 +49,7 @@ async def delete_topic(bench: Bench, view: PartitionView) -> None:
         )
     )
     await bench.tierer.publisher.tick()
-    await bench.tierer.retention.deleting.tick()
+    await bench.tierer.retention.deleter.tick()
 
 
 async def rotate(bench: Bench, view: PartitionView) -> None:
@@ -61,7 +61,7 @@ class Run:
     """One start of a tierer, whose partition and state lie in *root*, and one deed."""
 
     root: Path
-    remote: Remote
+    remote: RemoteSettings
     deed: Deed
     keys: tuple[Path, ...]
     """The last one is active."""
@@ -88,7 +88,7 @@ class Run:
             await self.deed(bench, view)
             await bench.tierer.publisher.tick()
             clock.advance(DAY_MS)  # what a broken copy has left waits for requests that may still land
-            await bench.tierer.retention.deleting.tick()
+            await bench.tierer.retention.deleter.tick()
         finally:
             await bench.close()
 

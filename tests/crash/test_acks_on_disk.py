@@ -12,7 +12,7 @@ import pytest
 from kit.logs import SMALL, T0, TOPIC_ID, Place, batch
 from kit.model_disk import ModelDisk, PowerCut
 from tierd.base.ids import PartitionId, TopicPartition
-from tierd.broker.commits import Commits
+from tierd.broker.commits import GroupCommitter
 from tierd.broker.counters import Counters
 from tierd.broker.partition import Partition
 from tierd.storage.directory import LogDirectory
@@ -45,7 +45,7 @@ class Producers:
             log = directory.create(TopicPartition("t", number), TOPIC_ID, DISK)
             log.begin(0, 0)
             self._parts.append(Partition(log, PartitionId(TOPIC_ID, number), internal=False))
-        self._commits = Commits(told.counters, committed=self._look, broken=lambda _: None)
+        self._commits = GroupCommitter(told.counters, committed=self._look, broken=lambda _: None)
 
     def _look(self, partition: Partition) -> None:
         number = partition.name.partition

@@ -13,7 +13,7 @@ from tierd.broker.registry import Registry
 from tierd.config.state_files import REGISTRY
 from tierd.remote.groups import parse_groups
 from tierd.remote.topics import list_topic_keys
-from tierd.tiering.numbered_files import newest_groups
+from tierd.tiering.numbered_files import read_groups_backup
 
 pytestmark = pytest.mark.e2e
 
@@ -54,7 +54,7 @@ def all_is_told(world: World, life: Life, client: Wire) -> None:
     there = bucket.in_folder(world.machine.bucket).bucket
 
     def told() -> bool:
-        raw = newest_groups(there)
+        raw = read_groups_backup(there)
         files = {key.topic for key in list_topic_keys(there.store, there.keys)}
         return raw is not None and bool(parse_groups(raw, "it").groups) and files >= world.histories.keys()
 

@@ -10,15 +10,15 @@ import pytest
 from kit.clock import FakeClock
 from tierd.base.errors import CorruptFile, RemoteUnavailable, StartRefused
 from tierd.broker.registry import Registry
-from tierd.broker.security.export import AccessExport
-from tierd.config.access import Access
-from tierd.daemon.access import objection, owe, settle
+from tierd.broker.security.export import AccessBackup
+from tierd.config.access import AccessSettings
+from tierd.daemon.access import mark_pending, refusal_reason, restore_pending
 from tierd.remote.access import AccessFile, parse_access
 from tierd.remote.view import Claim, ClaimState
 
 ALLOW = (2, 3, "t", "User:ada", "*", 3, 3)
 QUOTA = ('{"user": "ada"}', "producer_byte_rate", 1000.0)
-CLOSED, OPEN = Access(authorizer=True), Access(authorizer=True, allow_without_acl=True)
+CLOSED, OPEN = AccessSettings(authorizer=True), AccessSettings(authorizer=True, allow_without_acl=True)
 ENFORCED = AccessFile(taken_ms=1, enforced=True, users=1, acls=(ALLOW,), quotas=(QUOTA,))
 
 
@@ -48,8 +48,8 @@ def registry(tmp_path: Path) -> Iterator[Registry]:
     made.close()
 
 
-def look(registry: Registry, tier: Tier, *, enforced: bool = False) -> AccessExport:
-    export = AccessExport(registry, tier, FakeClock(), 1000, enforced=enforced)
+def look(registry: Registry, tier: Tier, *, enforced: bool = False) -> AccessBackup:
+    export = AccessBackup(registry, tier, FakeClock(), 1000, enforced=enforced)
     asyncio.run(export.step())
     return export
 
@@ -79,17 +79,17 @@ def test_it_is_written_when_it_has_changed_and_the_bucket_is_ours(registry: Regi
 
 def test_what_a_lost_registry_knew_comes_back_once(registry: Registry) -> None:
     tier = Tier(kept=[ENFORCED])
-    owe(registry, earlier=True)
-    asyncio.run(settle(registry, tier, CLOSED))
+    mark_pending(registry, earlier=True)
+    asyncio.run(restore_pending(registry, tier, CLOSED))
     assert (registry.acls(), registry.quotas()) == ([ALLOW], [QUOTA])
     registry.change_acls((), [ALLOW])
-    asyncio.run(settle(registry, tier, CLOSED))
+    asyncio.run(restore_pending(registry, tier, CLOSED))
     assert registry.acls() == []
 
 
 def test_rules_that_cannot_be_exported_until_a_restart_are_reported(registry: Registry) -> None:
     tier = Tier()
-    owe(registry, earlier=False)
+    mark_pending(registry, earlier=False)
     assert look(registry, tier).failure is None
     registry.change_acls([ALLOW], ())
     assert "restart tierd" in str(look(registry, tier).failure)
@@ -98,16 +98,16 @@ def test_rules_that_cannot_be_exported_until_a_restart_are_reported(registry: Re
 
 def test_a_silent_bucket_keeps_what_it_has_for_a_later_start(registry: Registry) -> None:
     tier = Tier(claim=Claim(state=ClaimState.PENDING, epoch=1), kept=[ENFORCED])
-    owe(registry, earlier=False)
+    mark_pending(registry, earlier=False)
     with pytest.raises(StartRefused, match="bucket is unreachable"):
-        asyncio.run(settle(registry, tier, OPEN))
-    asyncio.run(settle(registry, tier, CLOSED))
+        asyncio.run(restore_pending(registry, tier, OPEN))
+    asyncio.run(restore_pending(registry, tier, CLOSED))
     tier.claim = Claim(state=ClaimState.HELD, epoch=1)
     louder = (*QUOTA[:2], 7.0)
     registry.change_quotas([louder], ())
     look(registry, tier, enforced=True)
     assert tier.kept == [ENFORCED], "nothing is written over it"
-    asyncio.run(settle(registry, tier, CLOSED))
+    asyncio.run(restore_pending(registry, tier, CLOSED))
     assert (registry.acls(), registry.quotas()) == ([ALLOW], [louder])
 
 
@@ -117,20 +117,20 @@ def test_a_silent_bucket_keeps_what_it_has_for_a_later_start(registry: Registry)
         (None, OPEN, True, "are lost"),
         (None, OPEN, False, None),
         (None, CLOSED, True, None),
-        (None, Access(), True, None),
-        (ENFORCED, Access(), True, "authorizer.enable=true"),
+        (None, AccessSettings(), True, None),
+        (ENFORCED, AccessSettings(), True, "authorizer.enable=true"),
         (ENFORCED, OPEN, True, None),
-        (AccessFile(taken_ms=1, enforced=False, users=0), Access(), True, None),
+        (AccessFile(taken_ms=1, enforced=False, users=0), AccessSettings(), True, None),
     ],
 )
 def test_no_start_opens_what_was_closed(
-    file: AccessFile | None, access: Access, earlier: bool, why: str | None
+    file: AccessFile | None, access: AccessSettings, earlier: bool, why: str | None
 ) -> None:
-    found = objection(file, access, earlier=earlier)
+    found = refusal_reason(file, access, earlier=earlier)
     assert found is None if why is None else why in (found or "")
 
 
 def test_broken_rules_are_a_matter_for_a_person(registry: Registry) -> None:
-    owe(registry, earlier=True)
+    mark_pending(registry, earlier=True)
     with pytest.raises(StartRefused, match="remove that object to use the previous backup"):
-        asyncio.run(settle(registry, Tier(trouble=CorruptFile("the/key", 0, "cut")), CLOSED))
+        asyncio.run(restore_pending(registry, Tier(trouble=CorruptFile("the/key", 0, "cut")), CLOSED))

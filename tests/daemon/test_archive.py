@@ -12,10 +12,10 @@ from broker.client import Client, batch
 from kit.archived import Serving, aiven_bucket, fetched, local, read_on, serving, tree
 from kit.golden import golden
 from kit.tiers import until
-from tierd.broker.operations import Operation, bits
-from tierd.config.load import Options, load
+from tierd.broker.operations import Operation, operation_bits
+from tierd.config.load import CommandLineOptions, load
 from tierd.daemon.offline.status import offline_status
-from tierd.storage.batch import walk
+from tierd.storage.batch import iter_batches
 from tierd.storage.txnindex import parse_txn_index
 from tierd.wire.errors import ErrorCode
 
@@ -63,7 +63,7 @@ def test_aborted_transactions_are_named(client: Client) -> None:
     entries = [entry for path in sorted(folder.glob("*.txnindex")) for entry in parse_txn_index(path.read_bytes())]
     for offset in range(0, TXN_END, 7):
         got = fetched(client, "txn", offset, isolation_level=1, partition_max_bytes=1)
-        *_, (_, last) = walk(bytes(got.records))
+        *_, (_, last) = iter_batches(bytes(got.records))
         assert {(txn.producer_id, txn.first_offset) for txn in got.aborted_transactions} == {
             (entry.producer_id, entry.first_offset)
             for entry in entries
@@ -75,7 +75,7 @@ def test_ends_and_times(client: Client) -> None:
     wanted = {-1: PLAIN_END, -2: 0, -4: PLAIN_END}
     assert {at: client.list_offsets("plain", at).offset for at in wanted} == wanted
     assert client.list_offsets("plain", -5, version=9).offset == PLAIN_END - 1
-    headers = [header for _, header in walk(local("plain", "plain", PLAIN_END))]
+    headers = [header for _, header in iter_batches(local("plain", "plain", PLAIN_END))]
     latest = max(header.max_timestamp_ms for header in headers)
     assert client.list_offsets("plain", -3).timestamp == latest
     assert client.list_offsets("plain", latest + 1).offset == -1
@@ -99,7 +99,7 @@ def test_what_it_is_and_what_may_be_done_with_it(client: Client) -> None:
     shown = {topic.name: topic for topic in answer.topics if not topic.is_internal}
     assert sorted(shown) == ["plain", "txn"]
     assert shown["plain"].partitions[0].leader_epoch == 2
-    may = bits(Operation.READ, Operation.DESCRIBE, Operation.DESCRIBE_CONFIGS)
+    may = operation_bits(Operation.READ, Operation.DESCRIBE, Operation.DESCRIBE_CONFIGS)
     assert shown["plain"].topic_authorized_operations == may
     missing = client.call(3, 9, topics=[{"name": "nobody"}], allow_auto_topic_creation=True)
     assert missing.topics[0].error_code == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
@@ -183,7 +183,7 @@ def test_the_status_of_one_that_does_not_run(tmp_path: Path) -> None:
     bucket = aiven_bucket(tmp_path / "bucket", "plain", "txn")
     with serving(bucket, tmp_path / "state") as archive:
         shown = {row["topic"]: row for row in archive.status()["partitions"]}
-    document = offline_status(load(Options(state=tmp_path / "state")))
+    document = offline_status(load(CommandLineOptions(state=tmp_path / "state")))
     rows: list[dict[str, Any]] = document["partitions"]  # type: ignore[assignment]
     assert [row["topic"] for row in rows] == ["plain", "txn"]
     for row in rows:

@@ -19,12 +19,12 @@ from kit.weed import Weed
 from tierd.base.errors import StartRefused
 from tierd.base.ids import Uuid
 from tierd.broker.broker import Broker
-from tierd.config.load import Options, SettingsError, load
-from tierd.daemon.parts import Opened
+from tierd.config.load import CommandLineOptions, SettingsError, load
+from tierd.daemon.parts import LocalStorage
 from tierd.remote import crc
 from tierd.remote.archive_id import Archive, create_archive
 from tierd.remote.manifest import parse_manifest
-from tierd.storage.batch import walk
+from tierd.storage.batch import iter_batches
 from tierd.wire.errors import ErrorCode
 
 pytestmark = pytest.mark.slow
@@ -158,7 +158,7 @@ def test_a_gap_is_jumped_over_and_told(tmp_path: Path) -> None:
         for isolation in (0, 1):
             for offset in (72, 100, 143):
                 records = bytes(fetched(client, "txn", offset, isolation_level=isolation).records)
-                assert next(iter(walk(records)))[1].base_offset == 144
+                assert next(iter(iter_batches(records)))[1].base_offset == 144
         assert archive.row("txn")["gaps"] == [[72, 144]]
         (problem,) = archive.status()["problems"]
         assert (problem["where"], problem["kind"]) == ("txn-0", "lost in bucket")
@@ -188,11 +188,11 @@ def test_a_bucket_that_is_gone_is_told_and_what_was_there_is_kept(tmp_path: Path
     with serving(bucket, tmp_path / "state", **OFTEN) as archive, Client(archive.address) as client:
         assert fetched(client, "plain", 0)
         bucket.rename(tmp_path / "elsewhere")
-        until("trouble", lambda: archive.link.trouble)
+        until("trouble", lambda: archive.link.problem)
         assert client.list_offsets("plain", -1).offset == PLAIN_END
         assert fetched(client, "plain", 0), "it is in the cache"
         (tmp_path / "elsewhere").rename(bucket)
-        until("no trouble", lambda: archive.link.trouble is None)
+        until("no trouble", lambda: archive.link.problem is None)
 
 
 @pytest.mark.parametrize("variant", ["zstd", "enc", "txn-enc"])
@@ -212,7 +212,7 @@ def test_compressed_and_encrypted_buckets(variant: str, tmp_path: Path) -> None:
 def test_a_key_that_is_missing_is_named(tmp_path: Path) -> None:
     bucket = aiven_bucket(tmp_path / "bucket", "enc", "plain")
     with serving(bucket, tmp_path / "state") as archive, Client(archive.address) as client:
-        assert "lacks key1" in until("trouble", lambda: archive.link.trouble)
+        assert "lacks key1" in until("trouble", lambda: archive.link.problem)
         assert fetched(client, "plain", 0)
 
 
@@ -247,8 +247,8 @@ def test_a_state_directory_serves_one_mode(tmp_path: Path) -> None:
     bucket = aiven_bucket(tmp_path / "bucket", "plain")
     with serving(bucket, tmp_path / "state") as archive:
         assert isinstance(archive.broker, Broker)
-    options = Options(data=(tmp_path / "data",), state=tmp_path / "state", listen="127.0.0.1:0")
-    opened = Opened(load(options, need_data=True))
+    options = CommandLineOptions(data=(tmp_path / "data",), state=tmp_path / "state", listen="127.0.0.1:0")
+    opened = LocalStorage(load(options, need_data=True))
     try:
         with pytest.raises(StartRefused, match="used in archive mode"):
             opened.open()
@@ -259,12 +259,12 @@ def test_a_state_directory_serves_one_mode(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("given", "path"),
     [
-        (Options(mode="archive", remote="file:/b"), "state"),
-        (Options(mode="archive", state=Path("/s")), "remote.url"),
-        (Options(mode="archive", state=Path("/s"), remote="file:/b", data=(Path("/d"),)), "data"),
+        (CommandLineOptions(mode="archive", remote="file:/b"), "state"),
+        (CommandLineOptions(mode="archive", state=Path("/s")), "remote.url"),
+        (CommandLineOptions(mode="archive", state=Path("/s"), remote="file:/b", data=(Path("/d"),)), "data"),
     ],
 )
-def test_what_an_archive_must_be_told(given: Options, path: str) -> None:
+def test_what_an_archive_must_be_told(given: CommandLineOptions, path: str) -> None:
     with pytest.raises(SettingsError) as caught:
         load(given, need_data=True)
     assert [problem.path for problem in caught.value.problems] == [path]

@@ -15,7 +15,7 @@ from tierd.base.clock import SystemClock
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.config.listeners import Endpoint, Tls
 from tierd.config.places import HostPort
-from tierd.daemon.monitor import Monitor
+from tierd.daemon.monitor import HealthMonitor
 from tierd.web.health import Health, HealthState
 
 
@@ -45,7 +45,7 @@ def client(broker: Running) -> Iterator[Client]:
 
 def said(broker: Running) -> tuple[list[dict[str, str]], Health, dict[str, float | None]]:
     """What status, /health and metrics say."""
-    watch = Monitor(broker.broker, None)
+    watch = HealthMonitor(broker.broker, None)
     document = broker.run(broker.broker.status())
     samples = broker.run(asyncio.wait_for(watch.samples(), 60))
     counted = {sample.labels[0]: sample.value for sample in samples if sample.name == "tierd_problems"}
@@ -149,7 +149,7 @@ def test_a_certificate_that_has_expired_is_named(tmp_path: Path) -> None:
     broker = Running(settings(tmp_path, listeners=listeners), None, SystemClock())
     broker.start()
     try:
-        watch = Monitor(broker.broker, None)
+        watch = HealthMonitor(broker.broker, None)
         health = broker.call(watch.health)
         assert (health.state, health.reasons) == (
             HealthState.DEGRADED,

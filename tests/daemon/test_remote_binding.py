@@ -7,11 +7,12 @@ import pytest
 from tierd.base.errors import StartRefused
 from tierd.base.ids import Uuid
 from tierd.broker.registry import Registry
-from tierd.config.load import Options, load
+from tierd.config.load import CommandLineOptions, load
 from tierd.config.state_files import CATALOG, REGISTRY
 from tierd.daemon import state
 from tierd.daemon.remote_binding import check_remote, record_remote, with_stored_remote
-from tierd.tiering.catalog import ARCHIVE, HELD_EPOCH, Catalog
+from tierd.tiering.catalog import ARCHIVE_ID as ARCHIVE
+from tierd.tiering.catalog import HELD_EPOCH, Catalog
 
 URL, TYPO = "s3://archive/k/", "s3://archve/k/"
 ARCHIVE_ID = Uuid(b"0123456789abcdef")
@@ -27,7 +28,7 @@ def registry(tmp_path):
 def settings(tmp_path):
     def make(url=None, **s3):
         sets = tuple(f"remote.s3.{name.replace('_', '.')}={value}" for name, value in s3.items())
-        return load(Options(state=tmp_path, remote=url, sets=sets))
+        return load(CommandLineOptions(state=tmp_path, remote=url, sets=sets))
 
     return make
 
@@ -39,7 +40,7 @@ def write_catalog(state_dir, facts):
 
 
 def test_url_that_was_never_claimed_can_be_corrected(tmp_path, registry, settings):
-    state.remember_remote(registry, TYPO)  # all that earlier versions recorded
+    state.record_url(registry, TYPO)  # all that earlier versions recorded
     write_catalog(tmp_path, {ARCHIVE: str(ARCHIVE_ID)})
     check_remote(registry, settings(URL))
     assert state.stored_remote(registry) is None
@@ -52,7 +53,7 @@ def test_url_that_may_have_been_claimed_is_binding(tmp_path, registry, settings,
     if evidence != "missing catalog":
         write_catalog(tmp_path, {HELD_EPOCH: "3"} if evidence == "catalog" else {})
     if evidence == "archive id":
-        state.remember_archive(registry, ARCHIVE_ID)
+        state.record_archive_id(registry, ARCHIVE_ID)
     with pytest.raises(StartRefused, match="tierd relocate"):
         check_remote(registry, settings(URL))
     with pytest.raises(StartRefused, match="no --remote"):

@@ -9,7 +9,7 @@ import pytest
 
 from kit.clock import FakeClock
 from tierd.base.clock import SystemClock
-from tierd.daemon.standstill import Standstill
+from tierd.daemon.standstill import EventLoopStallDetector
 
 PATIENCE_S = 60
 STILL, ON, NO_PROCESSOR = (
@@ -46,7 +46,7 @@ def stand_until_told(said: Said) -> None:
 
 def test_a_loop_that_stands_still_is_told_of_with_its_place(said: Said) -> None:
     async def scenario() -> None:
-        watching = Standstill(SystemClock(), interval_s=0.01, threshold_ms=200)
+        watching = EventLoopStallDetector(SystemClock(), interval_s=0.01, threshold_ms=200)
         watching.start()
         stand_until_told(said)
         assert await asyncio.to_thread(said.events[ON].wait, PATIENCE_S)
@@ -63,7 +63,7 @@ def test_a_machine_that_stands_still_is_no_fault_of_the_loop(said: Said) -> None
     clock = FakeClock()
 
     async def scenario() -> None:
-        watching = Standstill(clock, interval_s=0.01)
+        watching = EventLoopStallDetector(clock, interval_s=0.01)
         watching.start()
         while not await asyncio.to_thread(said.events[NO_PROCESSOR].wait, 0.05):
             clock.advance(60_000)  # between two looks: which of them sees it is the thread's affair

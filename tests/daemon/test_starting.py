@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from tierd.daemon import starting
-from tierd.daemon.starting import Starting
-from tierd.web.notify import Notifier
+from tierd.daemon.starting import StartupProgress
+from tierd.web.notify import SystemdNotifier
 
 
 def test_each_part_says_how_far_it_is_and_asks_for_time_only_while_it_goes_on(
@@ -20,8 +20,8 @@ def test_each_part_says_how_far_it_is_and_asks_for_time_only_while_it_goes_on(
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(str(path))
         systemd.settimeout(60)
-        notifier = Notifier({"NOTIFY_SOCKET": str(path)})
-        start = Starting(notifier)
+        notifier = SystemdNotifier({"NOTIFY_SOCKET": str(path)})
+        start = StartupProgress(notifier)
         said = iter(("looking at the bucket", "looking at the bucket", "partitions begun: 1 of 2"))
 
         async def run() -> None:
@@ -33,8 +33,8 @@ def test_each_part_says_how_far_it_is_and_asks_for_time_only_while_it_goes_on(
                     work.set_result(None)
                 return now or "partitions begun: 2 of 2"
 
-            start.goes_on_with(text)
-            await start.follow(work)
+            start.begin_phase(text)
+            await start.report_until_done(work)
 
         asyncio.run(run())
         got = [systemd.recv(1000).decode() for _ in range(4)]

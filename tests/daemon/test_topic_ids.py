@@ -9,8 +9,8 @@ from kit.clock import FakeClock
 from kit.daemon import running
 from kit.traffic import consume_confluent, digest, produce_confluent, stream
 from tierd.base.ids import TopicPartition, Uuid
-from tierd.config.model import Remote
-from tierd.daemon.topic_ids import TopicIds, of_bucket, of_catalog, of_neighbours
+from tierd.config.model import RemoteSettings
+from tierd.daemon.topic_ids import TopicIdLookup, bucket_source, catalog_source, sibling_source
 from tierd.remote.open import open_store
 from tierd.remote.topics import TopicFile, put_topic
 from tierd.storage.disk import PosixDisk
@@ -23,7 +23,7 @@ ONE, TWO = Uuid(bytes(range(16))), Uuid(bytes(range(1, 17)))
 
 
 def ask(**sources: object) -> Uuid | None:
-    return TopicIds(list(sources.items()))(TP)  # type: ignore[arg-type]
+    return TopicIdLookup(list(sources.items()))(TP)  # type: ignore[arg-type]
 
 
 def test_the_nearest_that_knows_is_believed() -> None:
@@ -36,7 +36,7 @@ def test_the_nearest_that_knows_is_believed() -> None:
 
 
 def test_other_partitions_of_the_topic(tmp_path: Path) -> None:
-    source = of_neighbours([tmp_path])
+    source = sibling_source([tmp_path])
     for name in ("t-0", "t-1", "t-2", "other-0", "t-x-0"):
         (tmp_path / name).mkdir()
     write_topic_id(tmp_path / "other-0", PosixDisk(), TWO)
@@ -54,26 +54,26 @@ def state(topic: str, topic_id: Uuid, deleted_ms: int | None = None) -> TopicSta
 
 def test_the_catalog(tmp_path: Path) -> None:
     path = tmp_path / "catalog.sqlite"
-    assert ask(source=of_catalog(path)) is None
+    assert ask(source=catalog_source(path)) is None
     assert not path.exists()
     catalog = Catalog.open(path)
     catalog.set_topic(state("t", ONE, deleted_ms=5))
     catalog.set_topic(state("t-x", TWO))
     catalog.close()
-    assert ask(source=of_catalog(path)) is None
+    assert ask(source=catalog_source(path)) is None
     catalog = Catalog.open(path)
     catalog.set_topic(state("t", TWO))
     catalog.close()
-    assert ask(source=of_catalog(path)) == TWO
+    assert ask(source=catalog_source(path)) == TWO
     path.write_bytes(b"no database" * 100)
-    assert ask(source=of_catalog(path)) is None
+    assert ask(source=catalog_source(path)) is None
 
 
 def test_the_bucket(tmp_path: Path) -> None:
-    remote = Remote(url=f"file:{tmp_path / 'bucket'}")
+    remote = RemoteSettings(url=f"file:{tmp_path / 'bucket'}")
     (tmp_path / "bucket").mkdir()
-    source = of_bucket(remote, PosixDisk(), FakeClock())
-    assert ask(source=of_bucket(Remote(), PosixDisk(), FakeClock())) is None
+    source = bucket_source(remote, PosixDisk(), FakeClock())
+    assert ask(source=bucket_source(RemoteSettings(), PosixDisk(), FakeClock())) is None
     assert ask(source=source) is None
     assert remote.url is not None
     bucket = open_store(remote.url, remote, disk=PosixDisk(), clock=FakeClock())

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tierd.config.load import Options, load
+from tierd.config.load import CommandLineOptions, load
 from tierd.web.metrics import METRICS
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -64,5 +64,5 @@ def test_every_metric_of_the_list_is_made_somewhere() -> None:
 
 
 def test_the_sample_file_is_right() -> None:
-    settings = load(Options(config=ROOT / "docs" / "tierd.toml"), need_data=True)
+    settings = load(CommandLineOptions(config=ROOT / "docs" / "tierd.toml"), need_data=True)
     assert settings.topic_defaults.resolve("clicks").retention_ms == 90 * 86_400_000

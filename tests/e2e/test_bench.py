@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 
 from bench import crowd_rows
-from bench.bucket_rows import Waits
+from bench.bucket_rows import LatencyResult
 from bench.measure import GIB, MIB, Sample, interleaved, timed
-from bench.opening_rows import Starts
-from bench.rows import Row, Run, batch_of
+from bench.opening_rows import StartupResult
+from bench.rows import RunOptions, ThroughputResult, batch_of
 from bench.servers import KAFKA
-from bench.table import as_json, markdown, starts, throughput, waits
+from bench.table import as_json, markdown, summarize_latency, summarize_startup, summarize_throughput
 from tierd.storage.batch import check_crc, parse_header
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -75,7 +75,7 @@ def test_lines_are_medians_and_ratios_of_medians() -> None:
     def sample(seconds: float, cpu_s: float) -> Sample:
         return Sample(GIB, seconds, {"broker": cpu_s, "tierer": 2 * cpu_s}, requests=150)
 
-    row = Row(
+    row = ThroughputResult(
         name="upload",
         bare="bare PUT",
         samples={
@@ -85,7 +85,7 @@ def test_lines_are_medians_and_ratios_of_medians() -> None:
         },
         private_mib={"tierd": {"broker": 60.0}},
     )
-    bare, tierd, kafka = throughput(row)
+    bare, tierd, kafka = summarize_throughput(row)
     assert bare["of_bare"] is None
     assert tierd["of_bare"] == pytest.approx(0.5)
     assert tierd["of_kafka"] == pytest.approx(4)
@@ -96,16 +96,18 @@ def test_lines_are_medians_and_ratios_of_medians() -> None:
     assert tierd["requests_per_gib"] == pytest.approx(150)
     assert tierd["private_mib"] == {"broker": 60.0}
 
-    first = Waits(name="first", bare="GET", ms={"GET": [float(n) for n in range(100)], "tierd": [99.0, 100.0, 101.0]})
-    get, ours = waits(first)
+    first = LatencyResult(
+        name="first", bare="GET", ms={"GET": [float(n) for n in range(100)], "tierd": [99.0, 100.0, 101.0]}
+    )
+    get, ours = summarize_latency(first)
     assert (get["p50_ms"], get["p99_ms"]) == (50, 99)
     assert (ours["p50_ms"], ours["of_bare"]) == (100, 2)
-    begun = Starts(
+    begun = StartupResult(
         name="start",
         samples={"tierd": [Sample(MIB * n, float(n), {"broker": 2.0 * n}) for n in (1, 2, 4)]},
         private_mib={"tierd": {"broker": 40.0}},
     )
-    (line,) = starts(begun)
+    (line,) = summarize_startup(begun)
     assert (line["ready_s"], line["cpu_s"], line["read_mib"]) == ([1, 2, 4], [2, 4, 8], 2)
     assert "| start | tierd | 2.00 (1.00-4.00) | 2.0 | 4.00 (2.00-8.00) | broker 40 |" in markdown([begun])
     assert len(json.loads(as_json([row, first, begun], "a machine"))["rows"]) == 6
@@ -140,9 +142,9 @@ def test_many_connections_are_measured(tmp_path: Path, monkeypatch: pytest.Monke
     monkeypatch.setattr(crowd_rows, "CONNECTIONS", (1, 20))
     monkeypatch.setattr(crowd_rows, "WARM_SECONDS", 0.2)
     monkeypatch.setattr(crowd_rows.Work.ask, "__kwdefaults__", {"kind": None, "seconds": 0.2})
-    run = Run(tmp_path, MIB, 1, lambda text: None, with_kafka=False)
-    found = crowd_rows.crowds(run, kind, tls=tls)
-    shown = [line for row in found for line in crowd_rows.lines(row)]
+    run = RunOptions(tmp_path, MIB, 1, lambda text: None, with_kafka=False)
+    found = crowd_rows.measure_connections(run, kind, tls=tls)
+    shown = [line for row in found for line in crowd_rows.summarize(row)]
     assert [(line["connections"], line["server"]) for line in shown] == [
         (count, server) for count in (1, 20) for server in (crowd_rows.BARE, "tierd")
     ]

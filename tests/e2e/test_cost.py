@@ -13,7 +13,7 @@ from kit.daemon import Daemon, running
 from kit.tiers import alter, copy, create, evict, fill, http, read_back, until
 from kit.traffic import Message
 from kit.weed import Weed
-from tierd.cli.client import ask
+from tierd.cli.client import send_request
 
 pytestmark = [pytest.mark.e2e, pytest.mark.s3]
 
@@ -62,7 +62,7 @@ def metered(weed_server: Weed, tmp_path: Path) -> Iterator[Metered]:
         create(daemon, "small")
         found.sent += fill(daemon, "big", 7)
         fill(daemon, "small", 1)
-        ask(daemon.control, "copy", roll=True, wait=False)
+        send_request(daemon.control, "copy", roll=True, wait=False)
         yield found
 
 

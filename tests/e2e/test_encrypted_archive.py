@@ -8,7 +8,7 @@ from kit import bucket, traffic
 from kit.bucket import Remotely
 from kit.daemon import Daemon
 from kit.tiers import copy, evict, read_back
-from tierd.cli.client import ask
+from tierd.cli.client import send_request
 from tierd.cli.main import run
 
 pytestmark = pytest.mark.e2e
@@ -55,11 +55,11 @@ def test_keys_come_and_go_and_every_offset_stays_readable(
 
         settings(toml, remotely, [old, new], new)
         daemon.start()
-        dry = ask(daemon.control, "rotate keys", dry_run=True)
-        done = ask(daemon.control, "rotate keys")
+        dry = send_request(daemon.control, "rotate keys", dry_run=True)
+        done = send_request(daemon.control, "rotate keys")
         assert (dry.exit, done.exit) == (0, 0)
         assert done.result["segments"] == dry.result["segments"] == len(objects)
-        assert [(row["id"], row["active"], row["segments"]) for row in ask(daemon.control, "keys").result] == [
+        assert [(row["id"], row["active"], row["segments"]) for row in send_request(daemon.control, "keys").result] == [
             ("new", True, len(objects)),
             ("old", False, 0),
         ]

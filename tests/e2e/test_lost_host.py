@@ -24,7 +24,7 @@ from kit.daemon import Daemon
 from kit.weed import Weed
 from tierd.remote.access import parse_access
 from tierd.remote.groups import parse_groups
-from tierd.tiering.numbered_files import newest_access, newest_groups
+from tierd.tiering.numbered_files import read_access_backup, read_groups_backup
 
 pytestmark = pytest.mark.e2e
 
@@ -80,7 +80,7 @@ def config(daemon: Daemon, topic: str) -> dict[str, str]:
 
 def kept(remotely: Remotely) -> set[str]:
     """The groups of the newest group file."""
-    raw = newest_groups(remotely.bucket)
+    raw = read_groups_backup(remotely.bucket)
     return set() if raw is None else {group.group for group in parse_groups(raw, "the newest").groups}
 
 
@@ -192,5 +192,5 @@ def test_access_rules_come_back_and_nothing_opens_without_them(tmp_path: Path) -
 
 def _rules(remotely: Remotely) -> int:
     """How many the bucket has."""
-    raw = newest_access(remotely.bucket)
+    raw = read_access_backup(remotely.bucket)
     return 0 if raw is None else len(parse_access(raw, "the newest").acls)

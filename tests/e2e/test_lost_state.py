@@ -13,7 +13,7 @@ from kit.answers import LATEST, Asker, Fetched
 from kit.bucket import Remotely
 from kit.daemon import Daemon, running
 from kit.golden import golden
-from tierd.storage.batch import walk
+from tierd.storage.batch import iter_batches
 
 pytestmark = pytest.mark.e2e
 
@@ -54,7 +54,7 @@ def bytes_of(asker: Asker, topic: str, isolation: int) -> tuple[bytes, set[tuple
         got = tiers.until(f"records of {topic} from {offset}", more)
         raw += got.records
         aborted |= set(got.aborted or ())
-        offset = [header.next_offset for _, header in walk(got.records)][-1]
+        offset = [header.next_offset for _, header in iter_batches(got.records)][-1]
     return raw, aborted
 
 

@@ -20,7 +20,7 @@ from kit.golden import golden
 from kit.tiers import until
 from tierd.remote.groups import GroupOffset, GroupOffsets, encode_groups
 from tierd.storage import names
-from tierd.storage.batch import walk
+from tierd.storage.batch import iter_batches
 from tierd.storage.records import iter_records
 from tierd.storage.txnindex import parse_txn_index
 
@@ -175,7 +175,7 @@ def committed(folder: Path, stop: int) -> list[tuple[int, bytes | None]]:
     aborted = [one for path in folder.glob("*.txnindex") for one in parse_txn_index(path.read_bytes())]
     found: list[tuple[int, bytes | None]] = []
     for raw in (path.read_bytes() for path in logs(folder)):
-        for at, header in walk(raw):
+        for at, header in iter_batches(raw):
             hidden = any(
                 one.producer_id == header.producer_id and one.first_offset <= header.base_offset < one.marker_offset
                 for one in aborted
@@ -195,6 +195,6 @@ def read(asker: Asker, topic: str, end: int) -> bytes:
     while offset < end:
         got = asker.fetch(topic, offset, 1_000_000)
         data += got.records
-        *_, (_, last) = walk(got.records)
+        *_, (_, last) = iter_batches(got.records)
         offset = last.next_offset
     return data

@@ -14,7 +14,7 @@ import pytest
 from kit import traffic
 from kit.daemon import Daemon
 from kit.logs import batch
-from tierd.storage.batch import patch
+from tierd.storage.batch import assign_offset_and_epoch
 from tierd.storage.names import Suffix, segment_file
 
 pytestmark = pytest.mark.e2e
@@ -38,7 +38,7 @@ def killed_with_much_to_read(tmp_path: Path) -> Daemon:
     daemon.kill()
     raw, whole = batch(1, size=10), bytearray()
     for offset in range(BATCHES):
-        patch(raw, 0, offset, 0)
+        assign_offset_and_epoch(raw, 0, offset, 0)
         whole += raw
     (daemon.data / "much-0" / segment_file(0, Suffix.LOG)).write_bytes(whole)
     return daemon

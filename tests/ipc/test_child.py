@@ -7,7 +7,7 @@ import pytest
 from tierd.base.backoff import Backoff
 from tierd.base.clock import SystemClock
 from tierd.base.errors import RemoteUnavailable
-from tierd.ipc.child import Child
+from tierd.ipc.child import ChildProcess
 
 COMMAND = ("sh", "-c", "exec sleep 60")
 
@@ -21,7 +21,7 @@ def test_a_keeper_that_is_ended_in_the_moment_in_which_its_child_ends_starts_no_
         pytest.fail("the keeper goes on")
 
     async def scenario() -> None:
-        child = Child("it", COMMAND, SystemClock(), RemoteUnavailable)
+        child = ChildProcess("it", COMMAND, SystemClock(), RemoteUnavailable)
         await child.start()
         process = child._process
         assert process is not None

@@ -19,9 +19,9 @@ from kit.access_cases import T1, T2, Case, Grant, IdOf, cases, cluster
 from kit.kafka import Kafka
 from kit.tiers import until
 from tierd.broker.operations import Operation as Op
-from tierd.broker.security.acls import CLUSTER_NAME, Kind, Pattern, Permission
+from tierd.broker.security.acls import CLUSTER_NAME, PatternType, PermissionType, ResourceType
 from tierd.wire.api import API, ApiKey, has_flexible_header
-from tierd.wire.schema import Input, reader, shapes
+from tierd.wire.schema import DecodeCursor, field_specs, get_reader
 
 MASTER, USER = "127.0.0.2", "127.0.0.1"
 EVERYBODY_ELSE = "User:ANONYMOUS"
@@ -35,7 +35,7 @@ _SHOWN |= {"partition_index", "index", "partition"}
 def outline(entity: Any) -> Any:
     """What an answer says of errors and permissions, and of what."""
     kept: dict[str, Any] = {}
-    for shape in shapes(type(entity)):
+    for shape in field_specs(type(entity)):
         value = getattr(entity, shape.name)
         if shape.name == "configs":
             continue  # which settings there are is nobody's right
@@ -73,7 +73,9 @@ class Asker:
         first = (ApiKey.FIND_COORDINATOR, ApiKey.OFFSET_COMMIT, ApiKey.INIT_PRODUCER_ID)
         for case in (case for key in first for case in cases() if case.key is key):
             until(case.key.name, lambda case=case: self._codes(case) == {0}, timeout_s=30)  # type: ignore[misc]
-        every = [(Op.ALL, kind, CLUSTER_NAME if kind is Kind.CLUSTER else "*") for kind in list(Kind)[2:6]]
+        every = [
+            (Op.ALL, kind, CLUSTER_NAME if kind is ResourceType.CLUSTER else "*") for kind in list(ResourceType)[2:6]
+        ]
         # A Kafka speaks to its own controller from there, also of these rules.
         self._change([*(_row(grant, MASTER) for grant in every), _row(cluster(Op.CLUSTER_ACTION), USER)])
 
@@ -93,7 +95,9 @@ class Asker:
         raw = memoryview(client.frame())
         schema = load_response_schema(case.key, version)
         head = 5 if has_flexible_header(case.key, version) else 4
-        return reader(schema)(Input(raw, head))  # kio reads no time of -1, which is how some answers say "none"
+        return get_reader(schema)(
+            DecodeCursor(raw, head)
+        )  # kio reads no time of -1, which is how some answers say "none"
 
     def _with_ids(self, value: Any) -> Any:
         if isinstance(value, IdOf):
@@ -134,11 +138,11 @@ def _row(grant: Grant, host: str) -> dict[str, Any]:
     return {
         "resource_type": kind,
         "resource_name": name,
-        "resource_pattern_type": Pattern.LITERAL,
+        "resource_pattern_type": PatternType.LITERAL,
         "principal": EVERYBODY_ELSE,
         "host": host,
         "operation": operation,
-        "permission_type": Permission.ALLOW,
+        "permission_type": PermissionType.ALLOW,
     }
 
 

@@ -7,7 +7,7 @@ from uuid import UUID
 
 from broker.client import batch
 from tierd.broker.operations import Operation as Op
-from tierd.broker.security.acls import CLUSTER_NAME, Kind, Pattern, Permission
+from tierd.broker.security.acls import CLUSTER_NAME, PatternType, PermissionType, ResourceType
 from tierd.wire.api import API, ApiKey
 
 
@@ -18,13 +18,17 @@ class IdOf:
     name: str
 
 
-Grant = tuple[Op, Kind, str]
+Grant = tuple[Op, ResourceType, str]
 T1, T2, GROUP, TX = "t1", "t2", "g", "tx"
-_GROUP, _CLUSTER, _TXID = (Kind.GROUP, GROUP), (Kind.CLUSTER, CLUSTER_NAME), (Kind.TRANSACTIONAL_ID, TX)
+_GROUP, _CLUSTER, _TXID = (
+    (ResourceType.GROUP, GROUP),
+    (ResourceType.CLUSTER, CLUSTER_NAME),
+    (ResourceType.TRANSACTIONAL_ID, TX),
+)
 
 
 def topic(operation: Op, name: str = T1) -> Grant:
-    return operation, Kind.TOPIC, name
+    return operation, ResourceType.TOPIC, name
 
 
 def group(operation: Op) -> Grant:
@@ -88,22 +92,22 @@ _MARKER = {
     "topics": [{"name": "nowhere", "partition_indexes": [0]}],
 }
 _ACL = {
-    "resource_type": Kind.GROUP,
+    "resource_type": ResourceType.GROUP,
     "resource_name": "other",
-    "resource_pattern_type": Pattern.LITERAL,
+    "resource_pattern_type": PatternType.LITERAL,
     "principal": "User:x",
     "host": "*",
     "operation": Op.READ,
-    "permission_type": Permission.ALLOW,
+    "permission_type": PermissionType.ALLOW,
 }
 _ACL_FILTER = {
-    "resource_type_filter": Kind.GROUP,
+    "resource_type_filter": ResourceType.GROUP,
     "resource_name_filter": "other",
-    "pattern_type_filter": Pattern.ANY,
+    "pattern_type_filter": PatternType.ANY,
     "principal_filter": "User:x",
     "host_filter": None,
     "operation": Op.ANY,
-    "permission_type": Permission.ANY,
+    "permission_type": PermissionType.ANY,
 }
 _MEMBER = {"group_id": GROUP, "member_id": "nobody", "generation_id": 1, "group_instance_id": None}
 _NEW = {"name": "new", "num_partitions": 1, "replication_factor": 1, "assignments": (), "configs": ()}
@@ -290,7 +294,7 @@ def _groups_for_administrators() -> Iterator[Case]:
         {"group_id": GROUP, "topics": [{"name": T2, "partitions": [{"partition_index": 7}]}]},
         [[group(Op.DELETE)], [group(Op.DELETE), topic(Op.READ, T2)], [topic(Op.READ, T2)]],
     )
-    reads = Op.READ, Kind.GROUP, "fresh"
+    reads = Op.READ, ResourceType.GROUP, "fresh"
     yield Case(
         ApiKey.CONSUMER_GROUP_HEARTBEAT,
         _NOT_JOINED,
@@ -299,7 +303,7 @@ def _groups_for_administrators() -> Iterator[Case]:
     yield Case(
         ApiKey.CONSUMER_GROUP_DESCRIBE,
         {"group_ids": ["fresh", "other"], "include_authorized_operations": True},
-        [[(Op.DESCRIBE, Kind.GROUP, "fresh")], [reads]],
+        [[(Op.DESCRIBE, ResourceType.GROUP, "fresh")], [reads]],
     )
 
 

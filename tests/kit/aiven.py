@@ -9,10 +9,10 @@ from kit.clock import FakeClock
 from kit.golden import golden
 from kit.remote_log import Rows
 from tierd.remote import crc
-from tierd.remote.keyring import KeyRing, load_ring
+from tierd.remote.keyring import KeyRing, load_key_ring
 from tierd.remote.keys import Keys, SegmentName
 from tierd.remote.memory import MemoryStore
-from tierd.tiering.intake import list_segments, row_of
+from tierd.tiering.intake import list_segments, load_row
 
 VARIANTS = ("plain", "plain-chunks", "txn", "zstd", "enc", "enc-nocomp", "txn-enc")
 TRANSFORMED = ("zstd", "enc", "enc-nocomp", "txn-enc")
@@ -25,7 +25,7 @@ def recorded_ring() -> KeyRing:
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder) / "key1.pem"
         shutil.copy(golden("aiven") / "keys" / "private.pem", file)
-        return load_ring([file])
+        return load_key_ring([file])
 
 
 def manifests(variant: str) -> list[Path]:
@@ -46,7 +46,7 @@ def recorded_bucket(variant: str) -> tuple[MemoryStore, Rows]:
         data = path.read_bytes()
         store.put(path.relative_to(root).as_posix(), data, crc32c=crc.crc32c(data))
     for found in list_segments(store, KEYS, "tier/"):
-        row = row_of(store, KEYS, found, {})
+        row = load_row(store, KEYS, found, {})
         assert row is not None
         rows.segments.append(row.remote)
     return store, rows

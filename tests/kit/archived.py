@@ -15,10 +15,10 @@ from kit.golden import golden
 from kit.ports import free_ports
 from kit.tiers import until
 from tierd.broker.broker import Broker
-from tierd.config.load import Options, load
-from tierd.daemon.parts import Opened, assemble_archive
-from tierd.storage.batch import walk
-from tierd.tiering.link import TierLink
+from tierd.config.load import CommandLineOptions, load
+from tierd.daemon.parts import LocalStorage, assemble_read_only
+from tierd.storage.batch import iter_batches
+from tierd.tiering.link import TiererClient
 
 if TYPE_CHECKING:
     from broker.client import Client
@@ -46,14 +46,16 @@ class Serving:
 
     def __init__(self, remote: str, state: Path, sets: dict[str, Any]) -> None:
         given = [f"{key}={value}" for key, value in sets.items()]
-        options = Options(state=state, remote=remote, mode="archive", listen="127.0.0.1:0", sets=tuple(given))
+        options = CommandLineOptions(
+            state=state, remote=remote, mode="archive", listen="127.0.0.1:0", sets=tuple(given)
+        )
         self.settings = load(options, need_data=True)
         self.broker: Broker
-        self.link: TierLink
+        self.link: TiererClient
         self.address = ("", 0)
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="archive", daemon=True)
-        self._opened = Opened(self.settings)
+        self._opened = LocalStorage(self.settings)
         self._assembled = False
 
     def start(self) -> None:
@@ -62,7 +64,7 @@ class Serving:
         self.run(self._start())
 
     async def _start(self) -> None:
-        self.broker, self.link = await assemble_archive(self._opened)
+        self.broker, self.link = await assemble_read_only(self._opened)
         self._assembled = True
         self.address = await self.broker.start()
 
@@ -140,6 +142,6 @@ def read_on(client: "Client", topic: str, stop: int, **how: Any) -> bytes:
     while offset < stop:
         records = bytes(fetched(client, topic, offset, **how).records)
         data += records
-        *_, (_, last) = walk(records)
+        *_, (_, last) = iter_batches(records)
         offset = last.next_offset
     return data

@@ -20,7 +20,7 @@ from kit.reckoning import Reckoning
 from kit.streams import Follower, Ledger, Writer
 from kit.weed import Weed
 from tierd.base.ids import Uuid
-from tierd.cli.client import ask
+from tierd.cli.client import send_request
 
 SMALL, LARGE = ("bad-0", "bad-1", "bad-2"), "bad-large"
 GONE = "gone-0"
@@ -210,12 +210,12 @@ class BadDays:
         self.remotely.put(late[0], b"late")
         store.begin_upload(late[1])
         store.begin_upload(needed[0].replace(".rsm-manifest", ".log"))  # as when the answer to that was lost
-        ask(daemon.control, "sweep")
+        send_request(daemon.control, "sweep")
         assert len(bucket.unowned(self.remotely, tiers.state_of(daemon))) == len(late)
         assert daemon.stop() == 0
         bad.ahead, daemon.env["CLOCK_SKEW_S"] = _LATER, f"{_LATER.total_seconds():.0f}"
         daemon.start()
-        swept = ask(daemon.control, "sweep")
+        swept = send_request(daemon.control, "sweep")
         assert (swept.exit, swept.result["deleted"]) == (0, swept.result["found"]), swept
         assert {one["keys"][0] for one in swept.result["leftovers"]} >= set(late), swept
         tiers.until("no upload is left", lambda: not list(store.list_uploads(self.remotely.bucket.keys.prefix)))

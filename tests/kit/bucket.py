@@ -12,9 +12,9 @@ from pathlib import Path
 from kit.minio import S3Server
 from kit.weed import ACCESS_KEY, SECRET_KEY, Weed
 from tierd.base.clock import SystemClock
-from tierd.config.model import S3, Remote
+from tierd.config.model import S3, RemoteSettings
 from tierd.remote.crc import crc32c
-from tierd.remote.keys import PROBE, Keys
+from tierd.remote.keys import PROBE_PREFIX, Keys
 from tierd.remote.open import Bucket, open_store
 from tierd.storage.disk import PosixDisk
 
@@ -30,7 +30,7 @@ class Remotely:
     bucket: Bucket
     folder: Path | None
     """Where it lies, when it is a directory."""
-    remote: Remote
+    remote: RemoteSettings
     settings: dict[str, str] = field(default_factory=dict)
     env: dict[str, str] = field(default_factory=dict)
 
@@ -99,7 +99,7 @@ class Remotely:
 
 
 def in_folder(folder: Path) -> Remotely:
-    remote = Remote(url=f"file:{folder}")
+    remote = RemoteSettings(url=f"file:{folder}")
     return Remotely(_open(remote), folder, remote)
 
 
@@ -107,14 +107,14 @@ def in_s3(server: S3Server | Weed, name: str) -> Remotely:
     """Create the bucket *name* on *server*; the archive's prefix is `tier/`."""
     s3 = S3(endpoint=server.endpoint, region="us-east-1", access_key_id=ACCESS_KEY, secret_access_key=SECRET_KEY)
     settings = {"remote.s3.endpoint": server.endpoint, "remote.s3.region": "us-east-1"}
-    remote = Remote(url=f"s3://{server.bucket(name)}/tier/", s3=s3)
+    remote = RemoteSettings(url=f"s3://{server.bucket(name)}/tier/", s3=s3)
     return Remotely(_open(remote), None, remote, settings, server.env)
 
 
 in_weed = in_s3
 
 
-def _open(remote: Remote) -> Bucket:
+def _open(remote: RemoteSettings) -> Bucket:
     assert remote.url is not None
     return open_store(remote.url, remote, disk=PosixDisk(), clock=SystemClock())
 
@@ -154,7 +154,9 @@ def unowned(remotely: Remotely, state: Path) -> list[str]:
         if now == _FINISHED and size and there.get(stem) != SUFFIXES:
             wrong.append(f"{stem}: committed, but only {sorted(there.get(stem, ()))} are there")
     for upload in remotely.bucket.store.list_uploads(remotely.bucket.keys.prefix):
-        if PROBE not in upload.key and upload.key.rpartition(".")[0] not in named:  # a sweep takes those of a look
+        if (
+            PROBE_PREFIX not in upload.key and upload.key.rpartition(".")[0] not in named
+        ):  # a sweep takes those of a look
             wrong.append(f"an upload of {upload.key}, which no row names")
     return wrong if remotely.folder is None else wrong + _notes(remotely.folder, named)
 

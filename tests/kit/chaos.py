@@ -22,7 +22,7 @@ from kit.reckoning import Reckoning
 from kit.streams import Follower, Ledger, Writer
 from kit.tiers import until
 from tierd.base.errors import TierdError
-from tierd.cli.client import ask
+from tierd.cli.client import send_request
 
 KEPT_BYTES = 2 * 1024 * 1024
 GONE_RECORDS, GONE_BYTES = 1_500, 1_000
@@ -194,7 +194,7 @@ class Rounds:
     def verb(self, do: str, **facts: object) -> bool:
         """What `tierd copy` and `tierd evict` ask for; whether it is done: tierd may end before it answers."""
         try:
-            return ask(self.place / "data.tierd" / "control.sock", do, **facts).exit == 0
+            return send_request(self.place / "data.tierd" / "control.sock", do, **facts).exit == 0
         except (TierdError, OSError):
             self._pause.wait(0.05)
             return False

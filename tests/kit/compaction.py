@@ -6,7 +6,7 @@ from pathlib import Path
 
 from tierd.base.disk import Disk
 from tierd.config.topic import MIB, TopicSettings
-from tierd.storage.batch import BatchHeader, walk
+from tierd.storage.batch import BatchHeader, iter_batches
 from tierd.storage.compaction.cleaner import Cleaner
 from tierd.storage.compaction.job import CleanedGroup, CleanJob, CleanReport
 from tierd.storage.compaction.plan import CleanPlan
@@ -72,7 +72,7 @@ def batches(directory: Path) -> Iterator[tuple[BatchHeader, bytes]]:
     """Every batch in the `.log` files of a partition."""
     for path in sorted(directory.glob("*.log")):
         raw = path.read_bytes()
-        for position, header in walk(raw, str(path)):
+        for position, header in iter_batches(raw, str(path)):
             yield header, raw[position : position + header.size_bytes]
 
 

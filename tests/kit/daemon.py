@@ -15,7 +15,7 @@ from typing import Any
 
 from kit import nursery
 from kit.ports import free_ports
-from tierd.cli.client import NotRunning, ask
+from tierd.cli.client import NotRunning, send_request
 
 READY = "tierd ready on "
 START_S = 60
@@ -159,7 +159,7 @@ class Daemon:
         """As `tierd status --json`; needs no process while the daemon runs."""
         answer: dict[str, Any]
         try:
-            answer = ask(self.control, "status").result
+            answer = send_request(self.control, "status").result
         except NotRunning:
             answer = json.loads(self.verb("status", "--json").stdout)
         return answer

@@ -9,7 +9,7 @@ from kit.answers import LATEST, Asker
 from kit.logs import TOPIC_ID, TP
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.storage.directory import LogDirectory
-from tierd.storage.followed import FollowedLog, FollowedLogs, InBucket
+from tierd.storage.followed import FollowedLog, FollowedLogPool, RemoteLogState
 from tierd.storage.log import Log
 from tierd.storage.metadata import parse_partition_metadata
 from tierd.storage.names import PARTITION_METADATA
@@ -25,10 +25,10 @@ class Beside:
     pins: tuple[Path, ...] = ()
     tails: list[FollowedLog] = field(default_factory=list)
     log: FollowedLog = field(init=False)
-    logs: FollowedLogs = field(init=False)
+    logs: FollowedLogPool = field(init=False)
 
     def __post_init__(self) -> None:
-        self.logs = FollowedLogs(self.reader.context, self.reader.path, self.tails.append)
+        self.logs = FollowedLogPool(self.reader.context, self.reader.path, self.tails.append)
         self.log = FollowedLog(self.logs, TP, TOPIC_ID, self.writer.settings)
 
     def partition(self, *, end: int | None = None, stable: int | None = None) -> FollowedPartition:
@@ -51,7 +51,7 @@ class Beside:
         self.log.follow(self.partition(end=end, stable=stable))
 
     def bucket_has(self, end: int, start: int = 0) -> None:
-        self.log.archived(InBucket(start, end, end))
+        self.log.archived(RemoteLogState(start, end, end))
 
 
 @dataclass

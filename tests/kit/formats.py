@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 from tierd.storage import names
-from tierd.storage.batch import encode_header, walk
+from tierd.storage.batch import encode_header, iter_batches
 from tierd.storage.checkpoints import encode_checkpoint, parse_checkpoint
 from tierd.storage.compression import Codec, decompress
 from tierd.storage.epochs import encode_epochs, parse_epochs
@@ -41,7 +41,7 @@ class Format:
 def _log(raw: bytes, base: int) -> bytes:
     """Codecs choose their own bytes, so a compressed payload is compared plain and then taken as it was."""
     out = bytearray()
-    for position, header in walk(raw):
+    for position, header in iter_batches(raw):
         batch = memoryview(raw)[position : position + header.size_bytes]
         # The broker's time hides the producer's deltas; without its bit they are seen.
         plain = dataclasses.replace(header, attributes=header.attributes & ~LOG_APPEND_TIME)

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from tierd.remote.manifest import parse_manifest
-from tierd.storage.batch import BatchHeader, check_crc, encode_batch, walk
+from tierd.storage.batch import BatchHeader, check_crc, encode_batch, iter_batches
 from tierd.storage.header import CRC_AT, LENGTH_END, MAGIC
 from tierd.storage.records import Record
 
@@ -121,7 +121,7 @@ def check(one: Sent, header: BatchHeader, raw: bytes) -> None:
 
 
 def batches(raw: bytes) -> list[Batch]:
-    return [(header, raw[at : at + header.size_bytes]) for at, header in walk(raw)]
+    return [(header, raw[at : at + header.size_bytes]) for at, header in iter_batches(raw)]
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,7 +9,7 @@ from itertools import groupby, pairwise
 from kit import legacy
 from kit.cli import tierd
 from tierd.base.ids import Uuid
-from tierd.storage.batch import encode_batch, walk
+from tierd.storage.batch import encode_batch, iter_batches
 from tierd.storage.records import Record, iter_records
 
 CLUSTER_ID = "dGVzdC1jbHVzdGVyLTAwMQ"
@@ -81,7 +81,7 @@ def records_in(raw):
     """(offset, value) of every data record in a sequence of batches."""
     return [
         (record.offset, bytes(record.value))
-        for position, header in walk(raw)
+        for position, header in iter_batches(raw)
         if not header.control
         for record in iter_records(raw[position : position + header.size_bytes], header)
     ]

@@ -18,9 +18,9 @@ from kit import compaction
 from kit.log_model import Model, client_batch, stored
 from kit.logs import SMALL, T0, TOPIC_ID, TP, Place, by_time, largest_timestamp, slice_bytes
 from kit.model_disk import ModelDisk, PowerCut
-from tierd.broker.retention import released
+from tierd.broker.retention import log_start_after_retention
 from tierd.config.topic import TopicSettings
-from tierd.storage.batch import walk
+from tierd.storage.batch import iter_batches
 from tierd.storage.errors import OutOfOrderSequence
 from tierd.storage.identity import write_topic_id
 from tierd.storage.log import Log
@@ -189,7 +189,9 @@ class LogModel(RuleBasedStateMachine):
     @until_the_power_goes
     def retain(self, keep_bytes: int) -> None:
         view = self.log.view()
-        start = released(replace(view, settings=replace(view.settings, retention_bytes=keep_bytes)), T0)
+        start = log_start_after_retention(
+            replace(view, settings=replace(view.settings, retention_bytes=keep_bytes)), T0
+        )
         if start > view.log_start:
             before = self.log.size_bytes
             self.move_log_start(start)
@@ -230,7 +232,7 @@ class LogModel(RuleBasedStateMachine):
         start = self.log.local_start
         offset = start + int((self.model.end - start) * part)
         raw = slice_bytes(self.log, offset, max_bytes)
-        found = [header for _, header in walk(raw)]
+        found = [header for _, header in iter_batches(raw)]
         if not found:  # of a compacted log nothing tells that the last records before its end were lost in a cut
             assert self.log.settings.compacted or any(stop == self.log.log_end for _, stop in self.log.gaps)
             assert list(self.log.batches(offset)) == []

@@ -14,7 +14,7 @@ from kit.golden import golden
 from tierd.base.disk import Disk
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.config.topic import TopicSettings
-from tierd.storage.batch import encode_batch, walk
+from tierd.storage.batch import encode_batch, iter_batches
 from tierd.storage.directory import LogDirectory
 from tierd.storage.disk import PosixDisk
 from tierd.storage.log import Log
@@ -189,7 +189,7 @@ def golden_batches(directory: Path) -> Iterator[memoryview]:
     """The batches of a golden partition in order, each in a buffer of its own."""
     for path in sorted(directory.glob("*.log")):
         raw = path.read_bytes()
-        for position, header in walk(raw):
+        for position, header in iter_batches(raw):
             yield memoryview(bytearray(raw[position : position + header.size_bytes]))
 
 
@@ -208,7 +208,7 @@ def log_bytes(log: Log) -> bytes:
     while offset < log.log_end:
         piece = slice_bytes(log, offset, 3000)
         assert piece, f"nothing to read at {offset}, the log ends at {log.log_end}"
-        for _, header in walk(piece):
+        for _, header in iter_batches(piece):
             offset = header.next_offset
         out.append(piece)
     return b"".join(out)

@@ -14,9 +14,9 @@ from tierd.remote.memory import MemoryStore
 from tierd.remote.open import Bucket
 from tierd.remote.readonly import ReadOnlyStore
 from tierd.remote.view import ArchivedPartition, ArchivedTopic
-from tierd.tiering.archive.survey import Changes, Survey
+from tierd.tiering.archive.survey import BucketInventory, InventoryChanges
 from tierd.tiering.catalog import Catalog
-from tierd.tiering.intake import entry_of
+from tierd.tiering.intake import to_head_entry
 
 KEYS = Keys("tier/")
 PLAIN = Uuid.parse("pysNnPZjQveUrPTnyXRpQQ")
@@ -27,11 +27,11 @@ END = 240
 @dataclass(frozen=True)
 class Seen:
     topics: dict[Uuid, ArchivedTopic]
-    changes: Changes
+    changes: InventoryChanges
 
     @property
     def gone(self) -> tuple[Uuid, ...]:
-        return tuple(self.changes.gone)
+        return tuple(self.changes.removed)
 
     @property
     def rearranged(self) -> tuple[PartitionId, ...]:
@@ -51,16 +51,16 @@ class Looking:
         self.gets: list[str] = []
         self.store.before = lambda operation, key: self.gets.append(key) if operation.startswith("get") else None
 
-    def anew(self) -> Survey:
+    def anew(self) -> BucketInventory:
         """As a tierer that has just been started; the catalog stays."""
-        return Survey(Bucket(ReadOnlyStore(self.store), KEYS, "memory:"), self.catalog)
+        return BucketInventory(Bucket(ReadOnlyStore(self.store), KEYS, "memory:"), self.catalog)
 
     def put(self, key: str, data: bytes) -> None:
         self.store.put(key, data, crc32c=crc.crc32c(data))
 
     def look(self) -> "Seen":
         self.gets.clear()
-        return Seen(self.survey.look(), self.survey.changes())
+        return Seen(self.survey.scan(), self.survey.take_changes())
 
     def topic(self) -> ArchivedTopic:
         (topic,) = self.look().topics.values()
@@ -97,7 +97,7 @@ class Looking:
 
 def head_of(looking: Looking) -> Head:
     """As tierd would write it, of the segments that were seen."""
-    entries = tuple(entry_of(row) for row in looking.catalog.segments(PART))
+    entries = tuple(to_head_entry(row) for row in looking.catalog.segments(PART))
     return Head(
         topic="plain", topic_id=PLAIN, partition=0, epoch=3, incarnation=PLAIN, updated_ms=0, copied_to=END,
         entries=entries,

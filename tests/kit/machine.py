@@ -27,13 +27,13 @@ from tierd.base.errors import RemoteUnavailable, StartRefused
 from tierd.base.exits import Exit
 from tierd.broker.broker import Broker
 from tierd.config.listeners import Listener
-from tierd.config.model import Remote, Settings
+from tierd.config.model import RemoteSettings, Settings
 from tierd.config.places import HostPort
 from tierd.config.state_files import CACHE, CATALOG, SET_ASIDE
-from tierd.daemon.parts import Opened, assemble
-from tierd.daemon.verbs import Verbs
+from tierd.daemon.parts import LocalStorage, assemble_own_mode
+from tierd.daemon.verbs import ControlCommands
 from tierd.storage.log import Log
-from tierd.tiering.link import TierLink
+from tierd.tiering.link import TiererClient
 
 Result = TypeVar("Result")
 
@@ -66,7 +66,7 @@ class Machine:
             data_dirs=(self.data,),
             state_dir=self.state,
             listener=Listener(address=HostPort("127.0.0.1", 0)),
-            remote=Remote(url=f"file:{self.bucket}", head_interval_ms=200, groups_interval_ms=200),
+            remote=RemoteSettings(url=f"file:{self.bucket}", head_interval_ms=200, groups_interval_ms=200),
             set_overrides=self.topics,
             retention_check_ms=200,
             disk_reserve_bytes=0,
@@ -141,7 +141,7 @@ class Life:
         self.disk.power_on(dies_after, self._cut)
         self.recover = recover
         self.broker: Broker | None = None
-        self.link: TierLink | None = None
+        self.link: TiererClient | None = None
         self.on_cut: list[Callable[[], None]] = []
         self._tierer_dies = tierer_dies is not None
         self._off: Future[None] = Future()
@@ -150,7 +150,7 @@ class Life:
         self._problems: list[BaseException | str] = []
         command = [sys.executable, "-m", _TIERER, "--unless", str(machine.dark)]
         command += ["--dies", tierer_dies] if tierer_dies else []
-        self._opened = Opened(machine.settings, machine.clock, self.disk, tierer=command)
+        self._opened = LocalStorage(machine.settings, machine.clock, self.disk, tierer_command=command)
         self._watched: int | None = None
         self._starting: asyncio.Task[Any] | None = None
         self._loop = asyncio.new_event_loop()
@@ -205,7 +205,7 @@ class Life:
 
     async def _start(self) -> tuple[str, int]:
         self._starting = asyncio.current_task()
-        self.broker, self.link = await assemble(self._opened, take_over=self.recover, recover=self.recover)
+        self.broker, self.link = await assemble_own_mode(self._opened, take_over=self.recover, recover=self.recover)
         assert self.link is not None
         assert self.link.pid is not None
         self._watched = os.pidfd_open(self.link.pid)
@@ -241,7 +241,7 @@ class Life:
     def verb(self, name: str, **request: Any) -> None:
         """`tierd copy` or `tierd evict`, which must succeed."""
         assert self.broker is not None
-        handler = Verbs(self.broker, self.link, self.machine.state).handlers()[name]
+        handler = ControlCommands(self.broker, self.link, self.machine.state).handlers()[name]
         answer = self.run(handler({"do": name, **request}, lambda _: None))
         if answer.exit != Exit.DONE and self.off:
             raise PowerCut(f"during {name}")

@@ -15,12 +15,12 @@ from tierd.remote.keys import ObjectKind, SegmentName
 from tierd.remote.manifest import EpochStart, Manifest, encode_manifest
 from tierd.remote.memory import MemoryStore
 from tierd.remote.open import Bucket
-from tierd.storage.batch import ControlType, encode_batch, encode_control_batch, parse_header, walk
+from tierd.storage.batch import ControlType, encode_batch, encode_control_batch, iter_batches, parse_header
 from tierd.storage.epochs import EpochEntry, encode_epochs
 from tierd.storage.header import TRANSACTIONAL
-from tierd.storage.producers import Producers
+from tierd.storage.producers import ProducerStateManager
 from tierd.storage.records import Record
-from tierd.storage.replay import aborted_entry, take_in
+from tierd.storage.replay import aborted_entry, apply_batch
 from tierd.storage.snapshot import encode_snapshot
 from tierd.storage.txnindex import AbortedEntry, encode_txn_index
 
@@ -85,12 +85,12 @@ class MadePartition:
 
     def _put(self, store: MemoryStore, base: int, stop: int) -> None:
         log = self.log(base, stop)
-        producers, aborted = Producers(), list[AbortedEntry]()
+        producers, aborted = ProducerStateManager(), list[AbortedEntry]()
         for raw in self.batches:
             header = parse_header(raw)
             if header.next_offset > stop:
                 break
-            entry = aborted_entry(take_in(producers, header, raw, 0))
+            entry = aborted_entry(apply_batch(producers, header, raw, 0))
             if entry is not None and entry.marker_offset >= base:
                 aborted.append(entry)
         plain = indexed(log, base, 100)
@@ -110,7 +110,7 @@ class MadePartition:
             segment_id=name.segment_id,
             base=base,
             next_base=stop,
-            largest_timestamp_ms=max(header.max_timestamp_ms for _, header in walk(log)),
+            largest_timestamp_ms=max(header.max_timestamp_ms for _, header in iter_batches(log)),
             node_id=1,
             written_ms=1,
             epochs=(EpochStart(EPOCH, base),),

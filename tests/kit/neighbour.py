@@ -7,19 +7,19 @@ from pathlib import Path
 
 from tierd.base.clock import SystemClock
 from tierd.base.ids import PartitionId
-from tierd.config.model import Remote
+from tierd.config.model import RemoteSettings
 from tierd.remote.keys import Keys
 from tierd.remote.memory import MemoryStore
 from tierd.remote.open import Bucket
-from tierd.storage.batch import walk
+from tierd.storage.batch import iter_batches
 from tierd.storage.disk import PosixDisk
 from tierd.storage.records import iter_records
-from tierd.tiering.archive.survey import Survey
+from tierd.tiering.archive.survey import BucketInventory
 from tierd.tiering.catalog import Catalog
 from tierd.tiering.lifecycle import CopyState
 from tierd.tiering.options import TiererOptions
 from tierd.tiering.verbs import Outcome
-from tierd.tiering.watching.beside import beside
+from tierd.tiering.watching.beside import open_broker_access
 from tierd.tiering.watching.options import WatchOptions
 from tierd.tiering.watching.tierer import WatchTierer
 
@@ -43,39 +43,39 @@ class Neighbour:
             rescan_ms=100,
             client={"bootstrap.servers": bootstrap},
         )
-        options = TiererOptions(remote=Remote(url="file:/memory"), state_dir=state, node_id=node, watch=watch)
+        options = TiererOptions(remote=RemoteSettings(url="file:/memory"), state_dir=state, node_id=node, watch=watch)
         self.store = store
         self.bucket = Bucket(store, KEYS, "memory:")
         self.shown = Catalog.open(state / "catalog.sqlite")
-        self.survey = Survey(self.bucket, self.shown)
+        self.survey = BucketInventory(self.bucket, self.shown)
         disk, clock = PosixDisk(), SystemClock()
         self.tierer = WatchTierer(
             options,
             clock,
             self.bucket,
             Catalog.open(state / "copies.sqlite"),
-            beside(watch, node, disk, clock),
+            open_broker_access(watch, node, disk, clock),
             disk=disk,
             survey=self.survey,
             forget=lambda _: None,
         )
 
-        self.tierer.following.filling.between = lambda least, most: 0
+        self.tierer.pipeline.gap_filler.random_between = lambda least, most: 0
 
     async def pin(self) -> None:
         """All that it does while the bucket is away."""
-        await self.tierer.following.keep()
-        await self.tierer.following.ask()
+        await self.tierer.pipeline.update_pins()
+        await self.tierer.pipeline.poll_cluster()
 
     async def round(self) -> None:
         """Look, copy all that may be copied, and let go of what the bucket has."""
         tierer = self.tierer
-        await tierer.following.look()
-        copied = await tierer.verbs.copy(wait=True, timeout_ms=None, report=lambda _: None)
+        await tierer.pipeline.run_once()
+        copied = await tierer.commands.copy(wait=True, timeout_ms=None, report=lambda _: None)
         assert copied.outcome in (Outcome.DONE, Outcome.PINNED), copied
-        await asyncio.to_thread(self.survey.look, by_heads=True)
-        await tierer.following.filling.look()
-        await tierer.following.look()
+        await asyncio.to_thread(self.survey.scan, by_heads=True)
+        await tierer.pipeline.gap_filler.run_once()
+        await tierer.pipeline.run_once()
 
     async def close(self) -> None:
         await self.tierer.close()
@@ -88,7 +88,7 @@ class Neighbour:
         found: dict[int, bytes] = {}
         for row in rows:
             raw = self.bucket.store.get(row.log_key)
-            for position, header in walk(raw):
+            for position, header in iter_batches(raw):
                 batch = raw[position : position + header.size_bytes]
                 for record in iter_records(batch, header, row.stem):
                     assert record.offset not in found

@@ -15,7 +15,7 @@ from tierd.remote import crc
 from tierd.remote.indexes import IndexFiles, join_indexes
 from tierd.remote.manifest import EpochStart
 from tierd.remote.memory import MemoryStore
-from tierd.storage.batch import BatchHeader, encode_batch, walk
+from tierd.storage.batch import BatchHeader, encode_batch, iter_batches
 from tierd.storage.index import IndexEntry, encode_index
 from tierd.storage.records import Record, iter_records
 from tierd.storage.timeindex import encode_time_entry
@@ -77,7 +77,7 @@ class RemoteLog:
         raw, layout = join_indexes(indexes)
         id = Uuid(hashlib.sha256(f"{base}".encode()).digest()[:16])
         stem = f"tier/t-{PART.topic_id}/0/{base:020d}-{id}"
-        batches = [(header, log[at : at + header.size_bytes]) for at, header in walk(log)]
+        batches = [(header, log[at : at + header.size_bytes]) for at, header in iter_batches(log)]
         times = [(r.timestamp_ms, -r.offset) for h, b in batches for r in iter_records(b, h) if r.timestamp_ms >= 0]
         largest, at = max(times, default=(None, None))
         segment = RemoteSegment(
@@ -122,7 +122,7 @@ class RemoteLog:
 def indexed(log: bytes, base: int, interval: int = 512) -> IndexFiles:
     """The index files of a segment by the rule of FORMAT.md ("Offset index"), near enough for tests."""
     since, largest, offsets, times = 0, (-1, 0), [], [(-1, 0)]
-    for position, header in walk(log):
+    for position, header in iter_batches(log):
         if header.max_timestamp_ms > largest[0]:
             largest = (header.max_timestamp_ms, header.last_offset)
         if since > interval:
@@ -159,7 +159,7 @@ def recorded(directory: Path) -> RemoteLog:
     bases = [int(path.stem) for path in logs]
     for path, base, after in zip(logs, bases, [*bases[1:], -1], strict=True):
         raw = path.read_bytes()
-        ends = [header.next_offset for _, header in walk(raw)]
+        ends = [header.next_offset for _, header in iter_batches(raw)]
         txn = path.with_suffix(".txnindex")
         files = IndexFiles(
             offset=path.with_suffix(".index").read_bytes(),

@@ -13,14 +13,14 @@ from tierd.base.ids import TopicPartition
 from tierd.remote.open import Bucket
 from tierd.remote.readonly import ReadOnlyStore
 from tierd.storage.disk import PosixDisk
-from tierd.tiering.archive.survey import Survey
+from tierd.tiering.archive.survey import BucketInventory
 from tierd.tiering.catalog import Catalog
-from tierd.tiering.restore.cutting import Cutting
-from tierd.tiering.restore.journal import Asked, Journal
-from tierd.tiering.restore.partition import Restored
-from tierd.tiering.restore.plan import Plan, make_plan
-from tierd.tiering.restore.run import Progress, Restore
-from tierd.tiering.restore.walk import Bound
+from tierd.tiering.restore.cutting import CutPointFinder
+from tierd.tiering.restore.journal import RestoreJournal, RestoreRequest
+from tierd.tiering.restore.partition import RestoredPartition
+from tierd.tiering.restore.plan import RestorePlan, make_plan
+from tierd.tiering.restore.run import RestoreProgress, Restorer
+from tierd.tiering.restore.walk import CutTarget
 
 
 @dataclass
@@ -30,11 +30,11 @@ class Restoring:
     bucket: Bucket
     root: Path
     disk: Disk = field(default_factory=PosixDisk)
-    seen: list[Progress] = field(default_factory=list)
+    seen: list[RestoreProgress] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         self.bucket = replace(self.bucket, store=ReadOnlyStore(self.bucket.store))
-        self.journal = Journal(asked=Asked(url=self.bucket.url))
+        self.journal = RestoreJournal(asked=RestoreRequest(url=self.bucket.url))
         self.to.mkdir(exist_ok=True)
 
     @property
@@ -42,37 +42,39 @@ class Restoring:
         return self.root / "restored"
 
     @contextmanager
-    def survey(self) -> Iterator[Survey]:
+    def survey(self) -> Iterator[BucketInventory]:
         catalog = Catalog.open(self.root / "survey.sqlite")
         try:
-            yield Survey(self.bucket, catalog)
+            yield BucketInventory(self.bucket, catalog)
         finally:
             catalog.close()
             (self.root / "survey.sqlite").unlink()
 
-    def plan(self, *topics: str, until_ms: int | None = None, ends: dict[str, int] | None = None) -> Plan:
+    def plan(self, *topics: str, until_ms: int | None = None, ends: dict[str, int] | None = None) -> RestorePlan:
         """*ends*: offsets by partition."""
         with self.survey() as survey:
             plan = make_plan(survey, topics)
         if until_ms is None and ends is None:
             return plan
         bounds = {
-            one.source: Bound(until_ms=until_ms, offset=(ends or {}).get(str(one.name)))
+            one.source: CutTarget(until_ms=until_ms, offset=(ends or {}).get(str(one.name)))
             for one in plan.partitions
             if ends is None or str(one.name) in ends
         }
-        return plan.ending(Cutting(self.bucket, 3).run(plan.partitions, bounds))
+        return plan.with_partitions(CutPointFinder(self.bucket, 3).run(plan.partitions, bounds))
 
     def __call__(
         self, *topics: str, until_ms: int | None = None, ends: dict[str, int] | None = None
-    ) -> Sequence[Restored]:
+    ) -> Sequence[RestoredPartition]:
         return self.run(self.plan(*topics, until_ms=until_ms, ends=ends))
 
-    def run(self, plan: Plan, beside: Mapping[TopicPartition, int] = MappingProxyType({})) -> Sequence[Restored]:
+    def run(
+        self, plan: RestorePlan, beside: Mapping[TopicPartition, int] = MappingProxyType({})
+    ) -> Sequence[RestoredPartition]:
         """*beside*: ends of partitions that the test has made there."""
         self.journal = self.journal.with_ids(one.topic.topic_id for one in plan.topics)
         self.seen.clear()
-        return Restore(self.bucket, self.disk, self.to, plan, self.journal, 3, self.seen.append, beside).run()
+        return Restorer(self.bucket, self.disk, self.to, plan, self.journal, 3, self.seen.append, beside).run()
 
 
 def files(folder: Path) -> dict[str, bytes]:

@@ -9,31 +9,31 @@ from kit.clock import FakeClock
 from kit.folder_tier import FolderTier
 from kit.golden import golden
 from tierd.base.ids import Uuid
-from tierd.config.model import Remote
+from tierd.config.model import RemoteSettings
 from tierd.config.topic import DAY_MS, TopicSettings
 from tierd.remote.keyring import NO_KEYS, KeyRing
 from tierd.remote.keys import Keys
 from tierd.remote.memory import MemoryStore
 from tierd.remote.open import Bucket
-from tierd.remote.owner import Holder
+from tierd.remote.owner import ClaimHolder
 from tierd.remote.view import Claim
 from tierd.storage.view import PartitionView
 from tierd.tiering.catalog import Catalog
-from tierd.tiering.options import Identity, OpenReport, OpenRequest, TiererOptions, TopicState
-from tierd.tiering.tierer import Tierer
-from tierd.tiering.verbs import VerbProgress, VerbResult
+from tierd.tiering.options import OpenReport, OpenRequest, RunIdentity, TiererOptions, TopicState
+from tierd.tiering.tierer import OwnTierer
+from tierd.tiering.verbs import CommandProgress, CommandResult
 
 SETTINGS = TopicSettings(local_retention_ms=None, tierd_delete_delay_ms=DAY_MS)
 KEYS = Keys("p/")
-REMOTE = Remote(url="file:/memory")
+REMOTE = RemoteSettings(url="file:/memory")
 
 
-def who(directory_id: str = "d", incarnation: bytes = b"") -> Identity:
-    holder = Holder(directory_id=directory_id, machine_id="m", inode=1)
-    return Identity(holder=holder, host="host-a", incarnation=Uuid(incarnation or os.urandom(16)))
+def who(directory_id: str = "d", incarnation: bytes = b"") -> RunIdentity:
+    holder = ClaimHolder(directory_id=directory_id, machine_id="m", inode=1)
+    return RunIdentity(holder=holder, host="host-a", incarnation=Uuid(incarnation or os.urandom(16)))
 
 
-def no_report(progress: VerbProgress) -> None:
+def no_report(progress: CommandProgress) -> None:
     """Nobody looks."""
 
 
@@ -46,7 +46,7 @@ class Bench:
         store: MemoryStore,
         clock: FakeClock,
         state: str = "state",
-        remote: Remote = REMOTE,
+        remote: RemoteSettings = REMOTE,
         ring: KeyRing = NO_KEYS,
         keys: Keys = KEYS,
     ) -> None:
@@ -54,8 +54,8 @@ class Bench:
         self.local = FolderTier()
         (root / state).mkdir(exist_ok=True)
         self.catalog = Catalog.open(root / state / "catalog.sqlite")
-        self.options = TiererOptions(remote=remote, state_dir=root / state, retry_ms=1, silence_ms=50)
-        self.tierer = Tierer(self.options, clock, Bucket(store, keys, "memory:", ring), self.catalog, self.local)
+        self.options = TiererOptions(remote=remote, state_dir=root / state, retry_ms=1, startup_timeout_ms=50)
+        self.tierer = OwnTierer(self.options, clock, Bucket(store, keys, "memory:", ring), self.catalog, self.local)
         self.local.changed = self.tierer.partition_changed
 
     def adopt(self, name: str, settings: TopicSettings = SETTINGS) -> PartitionView:
@@ -63,7 +63,7 @@ class Bench:
 
     async def open(
         self,
-        identity: Identity,
+        identity: RunIdentity,
         *,
         recover: bool = False,
         topics: tuple[TopicState, ...] = (),
@@ -81,17 +81,17 @@ class Bench:
                 recover=recover,
                 claimed=claimed,
                 lost_host=lost_host,
-                if_silent=if_silent,
+                only_if_owner_idle=if_silent,
             )
         )
 
-    async def copy(self) -> VerbResult:
-        return await self.tierer.verbs.copy(wait=True, timeout_ms=None, report=no_report)
+    async def copy(self) -> CommandResult:
+        return await self.tierer.commands.copy(wait=True, timeout_ms=None, report=no_report)
 
     async def copy_only(self) -> None:
         """Segments alone: heads and topic files are behind."""
-        self.tierer.copying.hurry()
-        await self.local.until(lambda: not any(self.tierer.copying.uncopied(part) for part in self.local.views))
+        self.tierer.scheduler.retry_now()
+        await self.local.until(lambda: not any(self.tierer.scheduler.uncopied(part) for part in self.local.views))
 
     def objects(self) -> set[str]:
         return {info.key for info in self.store.list(self.keys.prefix) if "/tierd/" not in f"/{info.key}"}
@@ -112,7 +112,7 @@ async def copied(root: Path, store: MemoryStore, clock: FakeClock) -> tuple[Benc
 def drive(
     tmp_path: Path,
     work: Callable[[Bench], Awaitable[None]],
-    remote: Remote = REMOTE,
+    remote: RemoteSettings = REMOTE,
     ring: KeyRing = NO_KEYS,
 ) -> None:
     async def run() -> None:

@@ -15,7 +15,7 @@ from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, C
 
 from kit import traffic
 from kit.daemon import Daemon, DidNotStart
-from tierd.cli.client import ask
+from tierd.cli.client import send_request
 from tierd.config.topic import MIB
 
 Answer = TypeVar("Answer")
@@ -72,7 +72,7 @@ def evict(daemon: Daemon) -> None:
 
 
 def _done(daemon: Daemon, verb: str, **how: bool) -> None:
-    reply = ask(daemon.control, verb, **how)
+    reply = send_request(daemon.control, verb, **how)
     assert reply.exit == 0, (verb, reply)
 
 

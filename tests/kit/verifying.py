@@ -12,12 +12,12 @@ from tierd.remote.store import ObjectStore
 from tierd.storage.view import PartitionView
 from tierd.tiering.options import TopicState
 from tierd.tiering.segments import RemoteSegment
-from tierd.tiering.verify.run import Progress, Report, Verify
+from tierd.tiering.verify.run import Verifier, VerifyProgress, VerifyReport
 from tierd.tiering.verify.spending import Budget
-from tierd.tiering.verify.standing import Standing, begin
+from tierd.tiering.verify.standing import VerifyCheckpoint, starting_checkpoint
 from tierd.tiering.verify.verdicts import Verdict
 
-FRESH = Standing(url="memory:", deep=False, percent=100.0)
+FRESH = VerifyCheckpoint(url="memory:", deep=False, percent=100.0)
 DEEP = replace(FRESH, deep=True)
 
 
@@ -26,19 +26,19 @@ class Looked:
     """Runs verify, one after the other, as the verb does."""
 
     bucket: Bucket
-    kept: Standing | None = None
-    seen: list[Progress] = field(default_factory=list)
+    kept: VerifyCheckpoint | None = None
+    seen: list[VerifyProgress] = field(default_factory=list)
 
     def __call__(
-        self, fresh: Standing = DEEP, *, budget: Budget | None = None, anew: bool = False, threads: int = 3
-    ) -> Report:
-        def keep_it(standing: Standing) -> None:
+        self, fresh: VerifyCheckpoint = DEEP, *, budget: Budget | None = None, anew: bool = False, threads: int = 3
+    ) -> VerifyReport:
+        def keep_it(standing: VerifyCheckpoint) -> None:
             self.kept = standing
 
-        return Verify(
+        return Verifier(
             self.bucket,
             FakeClock(),
-            begin(self.kept, fresh, anew=anew),
+            starting_checkpoint(self.kept, fresh, anew=anew),
             budget=budget or Budget(),
             threads=threads,
             keep=keep_it,
@@ -46,13 +46,13 @@ class Looked:
         ).run()
 
 
-def told(report: Report) -> list[tuple[Verdict, int, int]]:
-    (one,) = report.standing.reports
+def told(report: VerifyReport) -> list[tuple[Verdict, int, int]]:
+    (one,) = report.checkpoint.reports
     return [(found.verdict, found.start, found.stop) for found in one.ranges]
 
 
-def reasons(report: Report) -> str:
-    return "\n".join(text for one in report.standing.reports for found in one.ranges for text in found.reasons)
+def reasons(report: VerifyReport) -> str:
+    return "\n".join(text for one in report.checkpoint.reports for found in one.ranges for text in found.reasons)
 
 
 def topic_of(view: PartitionView, *, adopted: bool = True, **config: str) -> TopicState:

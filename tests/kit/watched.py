@@ -9,10 +9,10 @@ from tierd.base.ids import PartitionId
 from tierd.config.topic import TopicSettings
 from tierd.storage.disk import PosixDisk
 from tierd.storage.names import parse_segment_file
-from tierd.tiering.watching.holding import Holder, Links
-from tierd.tiering.watching.pins import Pins
-from tierd.tiering.watching.scan import Look, scan
-from tierd.tiering.watching.values import Replica, Stock
+from tierd.tiering.watching.holding import HardLinkHolder, PinHolder
+from tierd.tiering.watching.pins import PinStore
+from tierd.tiering.watching.scan import ScanResult, scan_log_dirs
+from tierd.tiering.watching.values import PinnedSegments, Replica
 
 FAR_MS = 2**45
 
@@ -23,7 +23,7 @@ class Watched:
 
     root: Path
     settings: TopicSettings = SMALL
-    last: Look = field(default_factory=Look)
+    last: ScanResult = field(default_factory=ScanResult)
 
     @property
     def log_dir(self) -> Path:
@@ -47,14 +47,14 @@ class Watched:
         directory.close(clean=True)
 
     def look(self) -> Replica:
-        self.last = scan(self.last, [self.log_dir], wanted=lambda _: True, now_ms=FAR_MS)
+        self.last = scan_log_dirs(self.last, [self.log_dir], wanted=lambda _: True, now_ms=FAR_MS)
         (replica,) = self.last.replicas.by_id.values()
         return replica
 
-    def pins(self, disk: Disk | None = None, holder: Holder | None = None) -> Pins:
+    def pins(self, disk: Disk | None = None, holder: PinHolder | None = None) -> PinStore:
         """As a start has them."""
         disk = disk or PosixDisk()
-        pins = Pins(disk, holder or Links(disk))
+        pins = PinStore(disk, holder or HardLinkHolder(disk))
         pins.load(self.log_dir, self.pin_dir)
         return pins
 
@@ -77,11 +77,11 @@ class Watched:
 PART = PartitionId(TOPIC_ID, 0)
 
 
-def stock_of(pins: Pins) -> Stock:
-    stock = pins.stock(PART)
+def stock_of(pins: PinStore) -> PinnedSegments:
+    stock = pins.segments(PART)
     assert stock is not None
     return stock
 
 
-def bases_of(pins: Pins) -> list[int]:
+def bases_of(pins: PinStore) -> list[int]:
     return [one.base for one in stock_of(pins).closed]

@@ -7,28 +7,28 @@ import pytest
 
 from kit import kafka
 from tierd.broker.operations import Operation
-from tierd.broker.security.acls import Acl, Kind, Pattern, Permission
-from tierd.broker.security.matcher import Asked, Rules
+from tierd.broker.security.acls import AclBinding, PatternType, PermissionType, ResourceType
+from tierd.broker.security.matcher import AccessRequest, AclIndex
 
 pytestmark = [pytest.mark.kafka, pytest.mark.timeout(120)]
 
 NAMES = ["a", "ab", "abc", "abd", "b", "ba", "A", "", "*", "a*", "abcdefgh", "hardcode", "hard", "ä"]
 PRINCIPALS = ["User:x", "User:y", "User:*", "Group:x"]
 HOSTS = ["10.0.0.1", "10.0.0.2", "*"]
-KINDS = [Kind.TOPIC, Kind.GROUP]
+KINDS = [ResourceType.TOPIC, ResourceType.GROUP]
 OPERATIONS = [operation for operation in Operation if operation > Operation.ANY]
 
 
-def rules(rng: random.Random) -> Iterator[Acl]:
+def rules(rng: random.Random) -> Iterator[AclBinding]:
     for _ in range(rng.choice([0, 1, 2, 4, 8, 20])):
-        yield Acl(
+        yield AclBinding(
             rng.choice(KINDS),
-            rng.choice([Pattern.LITERAL, Pattern.PREFIXED]),
+            rng.choice([PatternType.LITERAL, PatternType.PREFIXED]),
             rng.choice([name for name in NAMES if name]),
             rng.choice(PRINCIPALS),
             rng.choice(HOSTS),
             rng.choice(OPERATIONS[:8]),
-            rng.choice([Permission.ALLOW, Permission.ALLOW, Permission.DENY]),
+            rng.choice([PermissionType.ALLOW, PermissionType.ALLOW, PermissionType.DENY]),
         )
 
 
@@ -39,7 +39,7 @@ def test_rules_mean_what_they_mean_in_kafka() -> None:
     for _ in range(600):
         acls = sorted(set(rules(rng)))
         without = rng.random() < 0.3
-        index = Rules(acls, allow_without=without)
+        index = AclIndex(acls, allow_without=without)
         lines.append(f"new\t{str(without).lower()}")
         lines += ("acl\t" + "\t".join(map(str, acl.row)) for acl in acls)
         for _ in range(25):
@@ -48,7 +48,7 @@ def test_rules_mean_what_they_mean_in_kafka() -> None:
             if rng.random() < 0.8:
                 name = rng.choice([name for name in NAMES if name])
                 lines.append(f"may\t{principal}\t{host}\t{int(operation)}\t{int(kind)}\t{name}")
-                said = index.decide(Asked(principal, host, operation, kind, name)).allowed
+                said = index.decide(AccessRequest(principal, host, operation, kind, name)).allowed
             else:
                 lines.append(f"any\t{principal}\t{host}\t{int(operation)}\t{int(kind)}")
                 said = index.decide_any(principal, host, operation, kind)

@@ -15,7 +15,7 @@ from kit.kafka import running as kafka_running
 from kit.transactions import SMALL
 from tierd.wire.api import ApiKey
 from tierd.wire.errors import ErrorCode
-from tierd.wire.schema import Input, reader
+from tierd.wire.schema import DecodeCursor, get_reader
 
 pytestmark = [pytest.mark.kafka, pytest.mark.e2e, pytest.mark.timeout(300)]
 
@@ -167,7 +167,7 @@ class Script:
         raw = self._client.frame()
         schema = load_response_schema(ApiKey.DESCRIBE_TRANSACTIONS, 0)
         _, position = entity_reader(schema.__header_schema__)(raw, 0)
-        return reader(schema)(Input(memoryview(raw), position)).transaction_states[0]
+        return get_reader(schema)(DecodeCursor(memoryview(raw), position)).transaction_states[0]
 
     def _settle(self) -> None:
         """Wait until no transaction is being ended."""

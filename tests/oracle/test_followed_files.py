@@ -14,8 +14,8 @@ from kit.logs import Place, searched, slice_bytes
 from kit.transactions import producer, write
 from tierd.base.ids import TopicPartition
 from tierd.config.topic import TopicSettings
-from tierd.storage.batch import walk
-from tierd.storage.followed import FollowedLog, FollowedLogs
+from tierd.storage.batch import iter_batches
+from tierd.storage.followed import FollowedLog, FollowedLogPool
 from tierd.storage.records import iter_records
 
 pytestmark = [pytest.mark.kafka, pytest.mark.timeout(300)]
@@ -62,7 +62,7 @@ class Reader:
     def _take(self, raw: bytes, aborted: dict[int, list[int]]) -> None:
         assert raw, f"nothing at {self.offset} of {self._log}"
         ending: set[int] = set()
-        for position, header in walk(raw):
+        for position, header in iter_batches(raw):
             assert header.base_offset <= self.offset < header.next_offset
             self.offset = header.next_offset
             if header.control:
@@ -97,7 +97,7 @@ def test_a_reader_of_the_files_sees_what_was_written(kafka: Kafka, tmp_path: Pat
         with Asker(kafka.address) as asker:
             replica = Replica(kafka.data, TOPIC, asker, tmp_path / "pins")
             seen = replica.look()
-            logs = FollowedLogs(place.context, place.path, lambda _: None)
+            logs = FollowedLogPool(place.context, place.path, lambda _: None)
             log = FollowedLog(logs, TopicPartition(TOPIC, 0), seen.id.topic_id, TopicSettings())
             committed, every = Reader(log, committed=True), Reader(log, committed=False)
             with ThreadPoolExecutor(1) as thread:

@@ -10,7 +10,7 @@ from broker.client import Client, batch
 from kit.daemon import running
 from kit.kafka import running as kafka_running
 from kit.transactions import AGAIN, SMALL
-from tierd.storage.batch import walk
+from tierd.storage.batch import iter_batches
 from tierd.wire.api import ApiKey
 from tierd.wire.errors import ErrorCode
 
@@ -169,7 +169,7 @@ class Script:
         while offset < stop:
             row = self._client.fetch(TOPIC, offset, partition, isolation_level=1)
             aborted |= {found.first_offset for found in row.aborted_transactions or ()}
-            offset = [header.next_offset for _, header in walk(row.records)][-1]
+            offset = [header.next_offset for _, header in iter_batches(row.records)][-1]
         return sorted(aborted)
 
     def _shown(self, found: Any) -> tuple[Any, ...]:

@@ -15,14 +15,14 @@ from kit.kafka import START_S, Kafka, running
 from kit.tiers import until
 from kit.traffic import Message, digest, message, produce_confluent, stream
 from tierd.base.ids import PartitionId
-from tierd.storage.batch import walk
+from tierd.storage.batch import iter_batches
 from tierd.storage.disk import PosixDisk
 from tierd.storage.names import log_file
 from tierd.storage.records import iter_records
-from tierd.tiering.watching.holding import Links, why_no_links
-from tierd.tiering.watching.pins import Pins
-from tierd.tiering.watching.scan import Look, scan
-from tierd.tiering.watching.values import Replica, Stock
+from tierd.tiering.watching.holding import HardLinkHolder, check_hard_links
+from tierd.tiering.watching.pins import PinStore
+from tierd.tiering.watching.scan import ScanResult, scan_log_dirs
+from tierd.tiering.watching.values import PinnedSegments, Replica
 
 pytestmark = [pytest.mark.kafka, pytest.mark.timeout(600)]
 
@@ -46,14 +46,16 @@ class Watcher:
     def __init__(self, kafka: Kafka) -> None:
         self.data, disk = kafka.data, PosixDisk()
         pin_dir = kafka.home / "pins"
-        assert why_no_links(disk, self.data, pin_dir) is None
-        self.pins = Pins(disk, Links(disk))
+        assert check_hard_links(disk, self.data, pin_dir) is None
+        self.pins = PinStore(disk, HardLinkHolder(disk))
         self.pins.load(self.data, pin_dir)
-        self.seen = Look()
+        self.seen = ScanResult()
 
     def look(self) -> None:
         now_ms = time.time_ns() // 1_000_000
-        self.seen = scan(self.seen, [self.data], wanted=lambda topic: not topic.startswith("__"), now_ms=now_ms)
+        self.seen = scan_log_dirs(
+            self.seen, [self.data], wanted=lambda topic: not topic.startswith("__"), now_ms=now_ms
+        )
         assert not self.seen.replicas.failed
         for replica in self.seen.replicas.changed:
             self.pins.pin(replica)
@@ -84,17 +86,17 @@ class Watcher:
         (found,) = (one for one in self.seen.replicas.by_id.values() if one.name.topic == topic)
         return found
 
-    def stock(self, part: PartitionId) -> Stock:
-        stock = self.pins.stock(part)
+    def stock(self, part: PartitionId) -> PinnedSegments:
+        stock = self.pins.segments(part)
         assert stock is not None
         return stock
 
 
-def messages_in(stock: Stock) -> Iterator[Message]:
+def messages_in(stock: PinnedSegments) -> Iterator[Message]:
     for segment in stock.closed:
         raw = (stock.directory / log_file(segment.base)).read_bytes()
         assert len(raw) == segment.size_bytes
-        for position, header in walk(raw):
+        for position, header in iter_batches(raw):
             for one in iter_records(raw[position : position + header.size_bytes], header, ""):
                 yield Message(one.offset, one.key or b"", one.value or b"", one.timestamp_ms)
 
@@ -117,7 +119,7 @@ def test_retention_takes_nothing_that_is_pinned(tmp_path: Path) -> None:
         end = stock.closed[-1].next_base
         assert end == replica.bases[-1]
         assert digest(messages_in(stock)) == digest(stream("t", 0, end, RECORD_BYTES))
-        assert sum(one.view.size_bytes for one in watcher.pins.only_here()) > 2000 * RECORD_BYTES
+        assert sum(one.view.size_bytes for one in watcher.pins.sole_copies()) > 2000 * RECORD_BYTES
 
         admin.delete_topics(["t"])["t"].result(START_S)
         until("the directory has gone", lambda: not list(kafka.data.glob("t-0*")))

@@ -41,7 +41,7 @@ async def neighbours(root: Path, cluster: Cluster, topic: str) -> AsyncIterator[
         for node, kafka in cluster.nodes.items()
     }
     for one in found.values():
-        await one.tierer.enter()
+        await one.tierer.join_archive()
     try:
         yield found
     finally:
@@ -64,13 +64,15 @@ async def again_until(step: Callable[[], Awaitable[object]], done: Callable[[], 
 
 async def archive(found: Neighbours) -> None:
     """Until nobody has anything pinned, and all have seen the heads."""
-    await again_until(lambda: rounds(found), lambda: not any(one.tierer.keeping.pins.parts for one in found.values()))
+    await again_until(
+        lambda: rounds(found), lambda: not any(one.tierer.pin_manager.pins.parts for one in found.values())
+    )
     await rounds(found)
 
 
 async def pin(one: Neighbour) -> None:
     """Until all that has closed is known to be stable."""
-    await again_until(one.pin, lambda: not one.tierer.keeping.pins.unsure_ends)
+    await again_until(one.pin, lambda: not one.tierer.pin_manager.pins.unconfirmed_ends)
 
 
 def forget(cluster: Cluster, topic: str, below: int) -> None:
@@ -137,7 +139,7 @@ def test_a_bucket_that_hangs_keeps_nothing_from_being_pinned(tmp_path: Path, clu
         async with neighbours(tmp_path, cluster, "brief") as found:
             leader = found[cluster.partitions("brief")[0].leader]
             leader.store.before = hang
-            following = asyncio.create_task(leader.tierer.follow())
+            following = asyncio.create_task(leader.tierer.run_pipeline())
             try:
                 assert await asyncio.to_thread(hangs.wait, START_S)
                 sent = await asyncio.to_thread(fill, cluster, "brief", 0, 200)
@@ -166,12 +168,12 @@ def test_what_the_leaders_tierd_has_missed_comes_from_a_followers(tmp_path: Path
             await pin(found[2])
             await pin(found[3])
             forget(cluster, "missed", 180)
-            await again_until(found[1].round, lambda: found[1].survey.look()[part.topic_id].partitions[0].awaited)
+            await again_until(found[1].round, lambda: found[1].survey.scan()[part.topic_id].partitions[0].awaited)
             await archive(found)
             sent += fill(cluster, "missed", len(sent), 60)  # the leader's next head keeps what was filled in
             await archive(found)
             must_have(found[1], part, sent)
-            assert await found[1].tierer.gaps.known() == ()
+            assert await found[1].tierer.gaps.list_gaps() == ()
 
     asyncio.run(run())
 
@@ -221,24 +223,24 @@ def test_what_the_limit_of_pins_gives_up_is_a_gap_on_record(tmp_path: Path, clus
     async def run() -> None:
         async with neighbours(tmp_path, cluster, "limited") as found:
             leader = found[cluster.partitions("limited")[0].leader]
-            leader.tierer.keeping.max_bytes = 50_000
+            leader.tierer.pin_manager.max_bytes = 50_000
             fill(cluster, "limited", 0, 200)
             await pin(leader)
             forget(cluster, "limited", 120)
             await pin(leader)
-            assert 0 < leader.tierer.keeping.only_here_bytes <= 50_000
-            await again_until(leader.round, lambda: not leader.tierer.keeping.given_up)
+            assert 0 < leader.tierer.pin_manager.sole_copy_bytes <= 50_000
+            await again_until(leader.round, lambda: not leader.tierer.pin_manager.dropped)
             await archive(found)
-            (gap,) = await leader.tierer.gaps.known()
+            (gap,) = await leader.tierer.gaps.list_gaps()
             assert (gap.start, gap.accepted, gap.who) == (0, True, "watch.pin.max.bytes")
             assert min(leader.records(part)) == gap.stop
-            leader.tierer.keeping.max_bytes = None
-            leader.tierer.reconfigure(replace(leader.tierer.state.options, disk_drop_bytes=2**60))
+            leader.tierer.pin_manager.max_bytes = None
+            leader.tierer.reconfigure(replace(leader.tierer.context.options, disk_drop_bytes=2**60))
             fill(cluster, "limited", 200, 100)
             await pin(leader)
             forget(cluster, "limited", 220)
             await pin(leader)
-            assert [one.who for one in leader.tierer.keeping.given_up.of(part)] == ["tierd.disk.drop.bytes"]
+            assert [one.who for one in leader.tierer.pin_manager.dropped.of(part)] == ["tierd.disk.drop.bytes"]
 
     asyncio.run(run())
 
@@ -254,10 +256,10 @@ def test_what_all_have_missed_shows_at_once_and_is_accepted_anywhere(tmp_path: P
             cluster.alter("quiet", retention_ms=1)
             forget(cluster, "quiet", 60)
             await again_until(lambda: rounds(found), lambda: found[2].survey.heads[part].copied_to == 60)
-            (gap,) = await found[2].tierer.gaps.known()
+            (gap,) = await found[2].tierer.gaps.list_gaps()
             assert (gap.start, gap.stop, gap.accepted) == (len(found[2].records(part)), 60, False)
             accepted = await found[2].tierer.gaps.accept("quiet", 0, None, None, who="me", why="gone", dry=False)
-            assert await found[1].tierer.gaps.known() == accepted
+            assert await found[1].tierer.gaps.list_gaps() == accepted
 
     asyncio.run(run())
 

@@ -8,7 +8,7 @@ import zstandard
 from kit.aiven import VARIANTS, local_segment, manifests
 from kit.golden import golden
 from tierd.base.errors import CorruptFile
-from tierd.remote.chunks import Chunk, FixedChunks, VariableChunks, chunks_over, plain_chunks
+from tierd.remote.chunks import Chunk, FixedChunks, VariableChunks, find_chunks, plain_chunks
 from tierd.remote.indexes import join_indexes, split_indexes
 from tierd.remote.keys import Keys, ObjectKind, SegmentName, SegmentObject
 from tierd.remote.manifest import encode_manifest, parse_manifest
@@ -82,8 +82,8 @@ def test_chunks_of_a_compressed_segment_decompress_to_its_bytes() -> None:
 
         name = SegmentName(manifest.topic, manifest.topic_id, manifest.partition, manifest.base, manifest.segment_id)
         source = local_segment("zstd", name, ".log").read_bytes()
-        assert b"".join(map(original, chunks_over(manifest.chunks, 0, len(source)))) == source
-        middle = chunks_over(manifest.chunks, 70_000, 140_000)
+        assert b"".join(map(original, find_chunks(manifest.chunks, 0, len(source)))) == source
+        middle = find_chunks(manifest.chunks, 70_000, 140_000)
         assert b"".join(map(original, middle)) == source[middle[0].original.start : middle[-1].original.stop]
         assert (middle[0].original.start, middle[-1].original.stop) == (65_536, 196_608)
 

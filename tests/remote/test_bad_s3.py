@@ -19,7 +19,13 @@ from tierd.remote.probe import probe
 from tierd.remote.retry import RetryPolicy
 from tierd.remote.s3 import S3Store
 from tierd.remote.store import PIECE_BYTES
-from tierd.remote.watchdog import LEAST_BYTES, LONGEST, QUIET, Watched, why_hung
+from tierd.remote.watchdog import (
+    MAX_ATTEMPT_TIMEOUTS,
+    MIN_PROGRESS_BYTES,
+    STALL_TIMEOUTS,
+    WatchedRequest,
+    find_stall_reason,
+)
 
 TIMEOUT_MS = 200
 PATIENT_MS = 30_000
@@ -139,17 +145,22 @@ def test_default_retry_policy_retries_after_a_full_timeout(weed_server: Weed, bu
 
 
 def test_stall_detection_thresholds() -> None:
-    request = Watched(begun_ms=1_000, may_be_quiet=False, since_ms=1_000, moved=10)
-    quiet, longest = 1_000 + QUIET * TIMEOUT_MS, 1_000 + LONGEST * TIMEOUT_MS
-    assert why_hung(request, 10, quiet, TIMEOUT_MS) is None
-    assert why_hung(request, 12, quiet + 1, TIMEOUT_MS) == f"only 2 bytes transferred in {QUIET * TIMEOUT_MS + 1} ms"
-    assert why_hung(request, None, quiet + 1, TIMEOUT_MS) is None, "no byte counter"
+    request = WatchedRequest(begun_ms=1_000, may_be_quiet=False, since_ms=1_000, moved=10)
+    quiet, longest = 1_000 + STALL_TIMEOUTS * TIMEOUT_MS, 1_000 + MAX_ATTEMPT_TIMEOUTS * TIMEOUT_MS
+    assert find_stall_reason(request, 10, quiet, TIMEOUT_MS) is None
+    assert (
+        find_stall_reason(request, 12, quiet + 1, TIMEOUT_MS)
+        == f"only 2 bytes transferred in {STALL_TIMEOUTS * TIMEOUT_MS + 1} ms"
+    )
+    assert find_stall_reason(request, None, quiet + 1, TIMEOUT_MS) is None, "no byte counter"
     request.may_be_quiet = True
-    assert why_hung(request, 12, longest, TIMEOUT_MS) is None
-    assert why_hung(request, 12 + LEAST_BYTES, longest + 1, TIMEOUT_MS) is not None
+    assert find_stall_reason(request, 12, longest, TIMEOUT_MS) is None
+    assert find_stall_reason(request, 12 + MIN_PROGRESS_BYTES, longest + 1, TIMEOUT_MS) is not None
     request.size_bytes = 3 * 1024 * 1024
-    assert why_hung(request, 12 + LEAST_BYTES, longest + 1, TIMEOUT_MS) is None, "a large body gets more time"
-    assert why_hung(request, 12 + LEAST_BYTES, longest + 3 * TIMEOUT_MS + 1, TIMEOUT_MS) is not None
+    assert find_stall_reason(request, 12 + MIN_PROGRESS_BYTES, longest + 1, TIMEOUT_MS) is None, (
+        "a large body gets more time"
+    )
+    assert find_stall_reason(request, 12 + MIN_PROGRESS_BYTES, longest + 3 * TIMEOUT_MS + 1, TIMEOUT_MS) is not None
 
 
 def test_transferred_bytes_are_read_from_tcp_info() -> None:

@@ -11,7 +11,7 @@ from tierd.remote.crc import crc32c
 from tierd.remote.errors import AccessRefused, RemoteUnavailable
 from tierd.remote.file import FileStore
 from tierd.remote.keys import Keys
-from tierd.remote.renewal import Renewal
+from tierd.remote.renewal import CredentialReloader
 from tierd.storage.disk import PosixDisk
 
 KEY = "tierd/archive.json"
@@ -76,7 +76,7 @@ def test_a_failing_stat_means_unavailable(store, tmp_path, monkeypatch, code, be
 
 
 def test_an_unreadable_home_directory_is_left_unwatched(tmp_path, monkeypatch):
-    renewal = Renewal([tmp_path / "home" / ".aws" / "credentials"], lambda: None)
+    renewal = CredentialReloader([tmp_path / "home" / ".aws" / "credentials"], lambda: None)
     with monkeypatch.context() as patch:
         fail(patch, "stat", tmp_path / "home", errno.EACCES)
         renewal.start()

@@ -13,39 +13,39 @@ from kit.clock import FakeClock
 from kit.weed import ACCESS_KEY, SECRET_KEY, Weed
 from tierd.base.clock import SystemClock
 from tierd.base.errors import RemoteUnavailable
-from tierd.config.model import S3, Remote
+from tierd.config.model import S3, RemoteSettings
 from tierd.remote.crc import crc32c
-from tierd.remote.limits import Limits, Rate, Urgency, now_urgent, urgent
+from tierd.remote.limits import Pacer, RateLimits, RequestPriority, request_priority, set_thread_priority
 from tierd.remote.open import open_store
 from tierd.remote.store import ObjectStore
-from tierd.remote.watchdog import _THREAD, Watchdog, waited
-from tierd.remote.watched import Calls
+from tierd.remote.watchdog import _THREAD, Watchdog, extend_deadline
+from tierd.remote.watched import AvailabilityTracker
 from tierd.storage.disk import PosixDisk
 
 _LONG_S = 30
 
 
 def test_first_bytes_wait_for_the_limit() -> None:
-    rate = Rate(1000)
+    rate = Pacer(1000)
     assert rate.take(5_000, 500) == 5_500
     assert rate.take(5_000, 500) == 6_000
 
 
 def test_idle_time_allows_only_a_small_burst() -> None:
-    rate = Rate(1000)
+    rate = Pacer(1000)
     rate.take(0, 1000)
     assert rate.take(60_000, 1000) == 60_900, "a tenth of a second, not a minute"
 
 
 def test_late_wakeup_loses_no_capacity() -> None:
-    rate = Rate(1000)
+    rate = Pacer(1000)
     assert rate.take(0, 100) == 100
     assert rate.take(150, 100) == 200
 
 
 @pytest.mark.parametrize("pieces", [1, 7, 300])
 def test_rate_is_never_exceeded(pieces: int) -> None:
-    rate, now_ms, sent = Rate(10_000), 0, 0
+    rate, now_ms, sent = Pacer(10_000), 0, 0
     for _ in range(pieces):
         now_ms = max(now_ms, round(rate.take(now_ms, 333) + 0.5))
         sent += 333
@@ -53,14 +53,14 @@ def test_rate_is_never_exceeded(pieces: int) -> None:
 
 
 def test_no_limits_means_no_waiting_or_splitting() -> None:
-    limits = Limits(SystemClock())
+    limits = RateLimits(SystemClock())
     for acquire in (limits.request, lambda: limits.upload(1 << 40), lambda: limits.download(1 << 40)):
         acquire()
     assert (limits.upload_piece(7), limits.download_piece(7), limits.any) == (7, 7, False)
 
 
 def test_uploads_share_the_limit() -> None:
-    limits = Limits(SystemClock(), upload=400_000)
+    limits = RateLimits(SystemClock(), upload=400_000)
     sent = [0, 0]
     begun = threading.Barrier(2)
 
@@ -78,14 +78,16 @@ def test_uploads_share_the_limit() -> None:
     assert min(sent) >= 0.3 * sum(sent)
 
 
-def _queue_up(limits: Limits, urgencies: list[Urgency], done: list[Urgency]) -> list[threading.Thread]:
+def _queue_up(
+    limits: RateLimits, urgencies: list[RequestPriority], done: list[RequestPriority]
+) -> list[threading.Thread]:
     """Start one waiting thread per priority, in order."""
     assert limits._requests is not None
     waiting = limits._requests._waiting
     threads = []
 
-    def request(urgency: Urgency) -> None:
-        with urgent(urgency):
+    def request(urgency: RequestPriority) -> None:
+        with request_priority(urgency):
             limits.request()
         done.append(urgency)
 
@@ -105,9 +107,9 @@ def _until(true: Callable[[], bool]) -> None:
 
 
 def test_client_requests_go_first_without_starving_sweeps() -> None:
-    limits, done = Limits(SystemClock(), requests=4), list[Urgency]()
+    limits, done = RateLimits(SystemClock(), requests=4), list[RequestPriority]()
     limits.request()
-    later, client = Urgency.LATER, Urgency.CLIENT
+    later, client = RequestPriority.LATER, RequestPriority.CLIENT
     for thread in _queue_up(limits, [later, later, client, client, client], done):
         thread.join(_LONG_S)
     assert done[:2] == [client, client]
@@ -115,7 +117,7 @@ def test_client_requests_go_first_without_starving_sweeps() -> None:
 
 
 def test_close_interrupts_all_waits() -> None:
-    limits = Limits(SystemClock(), upload=1, download=1, requests=1)
+    limits = RateLimits(SystemClock(), upload=1, download=1, requests=1)
     limits.request()
     errors: list[RemoteUnavailable] = []
     started = threading.Barrier(4)
@@ -140,7 +142,7 @@ def test_close_interrupts_all_waits() -> None:
 
 
 def test_changing_a_limit_releases_its_waiters() -> None:
-    limits = Limits(SystemClock(), upload=1, download=1, requests=1)
+    limits = RateLimits(SystemClock(), upload=1, download=1, requests=1)
     limits.request()
     acquirers = (limits.request, lambda: limits.upload(1 << 20), lambda: limits.download(1 << 20))
     waiting = [threading.Thread(target=acquire) for acquire in acquirers]
@@ -156,18 +158,18 @@ def test_changing_a_limit_releases_its_waiters() -> None:
 
 
 def test_priority_can_be_set_per_thread_and_per_block() -> None:
-    limits, done = Limits(SystemClock(), requests=1000), list[Urgency]()
+    limits, done = RateLimits(SystemClock(), requests=1000), list[RequestPriority]()
 
     def request() -> None:
-        now_urgent(Urgency.CLIENT)
-        with urgent(Urgency.LATER):
+        set_thread_priority(RequestPriority.CLIENT)
+        with request_priority(RequestPriority.LATER):
             limits.request()
-        done.append(Urgency.CLIENT)
+        done.append(RequestPriority.CLIENT)
 
     thread = threading.Thread(target=request)
     thread.start()
     thread.join(_LONG_S)
-    assert done == [Urgency.CLIENT]
+    assert done == [RequestPriority.CLIENT]
 
 
 _SIZE = 600_000
@@ -189,7 +191,7 @@ def _assert_transfers_are_limited(store: ObjectStore) -> None:
 
 
 def test_file_store_obeys_rate_limits(tmp_path: Path) -> None:
-    remote = Remote(upload_per_second=_FAST, download_per_second=_FAST)
+    remote = RemoteSettings(upload_per_second=_FAST, download_per_second=_FAST)
     _assert_transfers_are_limited(open_store(f"file:{tmp_path}", remote, disk=PosixDisk(), clock=SystemClock()).store)
 
 
@@ -197,14 +199,14 @@ def test_file_store_obeys_rate_limits(tmp_path: Path) -> None:
 def test_s3_store_obeys_rate_limits(weed_server: Weed) -> None:
     secret = SecretStr(SECRET_KEY)
     s3 = S3(endpoint=weed_server.endpoint, region="us-east-1", access_key_id=ACCESS_KEY, secret_access_key=secret)
-    remote = Remote(upload_per_second=_FAST, download_per_second=_FAST, requests_per_second=100, s3=s3)
+    remote = RemoteSettings(upload_per_second=_FAST, download_per_second=_FAST, requests_per_second=100, s3=s3)
     url = f"s3://{weed_server.bucket('limited')}/x/"
     _assert_transfers_are_limited(open_store(url, remote, disk=PosixDisk(), clock=SystemClock()).store)
 
 
 def test_rate_limit_delay_does_not_count_as_unavailability() -> None:
     clock = FakeClock()
-    calls = Calls(clock)
+    calls = AvailabilityTracker(clock)
     with calls.one():
         clock.advance(50_000)
         assert (calls.silent_ms, calls.oldest_ms) == (50_000, 50_000)
@@ -220,7 +222,7 @@ def test_rate_limit_delay_extends_the_watchdog_deadline() -> None:
         before = _THREAD.request
         assert before is not None
         begun_ms, since_ms = before.begun_ms, before.since_ms
-        waited(500)
+        extend_deadline(500)
         assert (before.begun_ms - begun_ms, before.since_ms - since_ms) == (500, 500)
-    waited(500)  # no effect outside a request
+    extend_deadline(500)  # no effect outside a request
     dog.close()

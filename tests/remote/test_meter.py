@@ -6,10 +6,10 @@ import pytest
 
 from kit.clock import FakeClock
 from tierd.base.ids import Uuid
-from tierd.config.model import Remote
+from tierd.config.model import RemoteSettings
 from tierd.remote.crc import crc32c
 from tierd.remote.keys import Keys
-from tierd.remote.meter import ARCHIVE, Meter, Used, price_class, topic_of
+from tierd.remote.meter import NO_TOPIC, RequestUsage, UsageMeter, create_topic_resolver, price_class
 from tierd.remote.open import open_store
 from tierd.storage.disk import PosixDisk
 
@@ -19,7 +19,7 @@ KEYS = Keys("p/")
 
 @pytest.mark.parametrize("topic", ["orders", "a-b.c_d"])
 def test_keys_are_attributed_to_their_topic(topic: str) -> None:
-    resolve = topic_of(KEYS)
+    resolve = create_topic_resolver(KEYS)
     for key in (
         f"p/{topic}-{ID}/0/00000000000000000000-{ID}.log",
         f"p/{topic}-{ID}/",
@@ -28,12 +28,12 @@ def test_keys_are_attributed_to_their_topic(topic: str) -> None:
     ):
         assert resolve(key) == topic, key
     for key in ("p/", KEYS.owner_folder, KEYS.owner(7), "p/foreign", f"p/{ID}/x", "elsewhere"):
-        assert resolve(key) == ARCHIVE, key
+        assert resolve(key) == NO_TOPIC, key
 
 
 def test_file_store_calls_are_metered_as_s3_requests(tmp_path: Path) -> None:
-    meter = Meter(topic_of(Keys("")))
-    store = open_store(f"file:{tmp_path}", Remote(), disk=PosixDisk(), clock=FakeClock(), meter=meter).store
+    meter = UsageMeter(create_topic_resolver(Keys("")))
+    store = open_store(f"file:{tmp_path}", RemoteSettings(), disk=PosixDisk(), clock=FakeClock(), meter=meter).store
     key = f"t-{ID}/0/x.log"
     store.put(key, b"12345", crc32c=crc32c(b"12345"))
     assert store.get(key, 1, 3) == b"23"
@@ -47,16 +47,16 @@ def test_file_store_calls_are_metered_as_s3_requests(tmp_path: Path) -> None:
     assert len(list(store.list(""))) == 2
     store.delete([key, key + "2"])
     assert {operation: used for (topic, operation), used in meter.totals.items() if topic == "t"} == {
-        "PutObject": Used(1, 5, 0),
-        "GetObject": Used(2, 0, 7),
-        "HeadObject": Used(1),
-        "CreateMultipartUpload": Used(2),
-        "UploadPart": Used(1, len(part), 0),
-        "CompleteMultipartUpload": Used(1),
-        "AbortMultipartUpload": Used(1),
-        "DeleteObjects": Used(1),
+        "PutObject": RequestUsage(1, 5, 0),
+        "GetObject": RequestUsage(2, 0, 7),
+        "HeadObject": RequestUsage(1),
+        "CreateMultipartUpload": RequestUsage(2),
+        "UploadPart": RequestUsage(1, len(part), 0),
+        "CompleteMultipartUpload": RequestUsage(1),
+        "AbortMultipartUpload": RequestUsage(1),
+        "DeleteObjects": RequestUsage(1),
     }
-    assert meter.totals[ARCHIVE, "ListObjectsV2"] == Used(1)
+    assert meter.totals[NO_TOPIC, "ListObjectsV2"] == RequestUsage(1)
 
 
 def test_operations_map_to_price_classes() -> None:

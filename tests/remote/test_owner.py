@@ -12,14 +12,14 @@ from tierd.remote import owner
 from tierd.remote.errors import ClaimLost, EpochTaken, RemoteUnavailable
 from tierd.remote.keys import Keys
 from tierd.remote.memory import MemoryStore
-from tierd.remote.owner import CLAIM, Holder, OwnerClaim, TopicStart
+from tierd.remote.owner import CLAIM, ClaimHolder, OwnerClaim, TopicStart
 
 KEYS = Keys("tier/")
-ME = Holder(directory_id="dir", machine_id="machine", inode=7)
+ME = ClaimHolder(directory_id="dir", machine_id="machine", inode=7)
 TOPIC_ID = Uuid(bytes(range(16)))
 
 
-def claim(epoch: int, run: int = 1, holder: Holder = ME) -> OwnerClaim:
+def claim(epoch: int, run: int = 1, holder: ClaimHolder = ME) -> OwnerClaim:
     start = TopicStart(topic="t", topic_id=TOPIC_ID, first_append={0: 120, 2: 5})
     return OwnerClaim(
         epoch=epoch, incarnation=Uuid(bytes([run]) * 16), holder=holder, host="h", claimed_ms=9, topics=(start,)
@@ -32,8 +32,8 @@ def store() -> MemoryStore:
 
 
 def test_unclaimed_bucket_starts_at_epoch_zero(store: MemoryStore) -> None:
-    assert owner.newest_claim(store, KEYS) is None
-    assert owner.next_epoch(owner.claimed_epochs(store, KEYS), None, []) == 0
+    assert owner.read_newest_claim(store, KEYS) is None
+    assert owner.next_epoch(owner.list_claimed_epochs(store, KEYS), None, []) == 0
 
 
 @pytest.mark.parametrize(
@@ -48,7 +48,7 @@ def test_claim_is_idempotent_and_excludes_other_runs(store: MemoryStore) -> None
     owner.put_claim(store, KEYS, claim(4))
     with pytest.raises(EpochTaken, match="host h, directory dir"):
         owner.put_claim(store, KEYS, claim(4, run=2))
-    assert owner.newest_claim(store, KEYS) == claim(4)
+    assert owner.read_newest_claim(store, KEYS) == claim(4)
 
 
 def test_claim_can_be_repeated_after_a_lost_response(store: MemoryStore) -> None:
@@ -65,17 +65,17 @@ def test_claim_can_be_repeated_after_a_lost_response(store: MemoryStore) -> None
 def test_only_a_later_claim_fences_a_run(store: MemoryStore) -> None:
     for epoch in (2, 4, 11):
         owner.put_claim(store, KEYS, claim(epoch, run=epoch))
-    owner.require_newest(store, KEYS, 11)
-    assert owner.claimed_epochs(store, KEYS, after=2) == [4, 11]
+    owner.check_not_fenced(store, KEYS, 11)
+    assert owner.list_claimed_epochs(store, KEYS, after=2) == [4, 11]
     with pytest.raises(ClaimLost, match="epoch 11"):
-        owner.require_newest(store, KEYS, 4)
+        owner.check_not_fenced(store, KEYS, 4)
 
 
 def test_foreign_objects_in_the_owner_folder_are_ignored(store: MemoryStore) -> None:
     owner.put_claim(store, KEYS, claim(4))
     store.keep(KEYS.owner_folder + "zzz.json", b"?", None)
-    assert owner.claimed_epochs(store, KEYS) == [4]
-    owner.require_newest(store, KEYS, 4)
+    assert owner.list_claimed_epochs(store, KEYS) == [4]
+    owner.check_not_fenced(store, KEYS, 4)
 
 
 @pytest.mark.parametrize("changed", [{"directory_id": "x"}, {"machine_id": "x"}, {"inode": 8}])

@@ -11,7 +11,7 @@ from kit.clock import FakeClock
 from kit.weed import Weed
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import Uuid
-from tierd.remote.documents import OnRotten
+from tierd.remote.documents import OnCorrupt
 from tierd.remote.heads import Head, load_head, update_head
 from tierd.remote.keys import Keys
 from tierd.remote.memory import MemoryStore
@@ -22,7 +22,7 @@ ID, KEYS = Uuid(b"i" * 16), Keys("p/")
 KEY = KEYS.head("t", ID, 0)
 
 
-def write(store: ObjectStore, bases: Iterable[int], on_rotten: OnRotten | None = None) -> Head:
+def write(store: ObjectStore, bases: Iterable[int], on_rotten: OnCorrupt | None = None) -> Head:
     entries = tuple(HeadEntry(base=n, next_base=n + 1, segment_id=ID, size_bytes=1, index_sizes=()) for n in bases)
     head = Head(topic="t", topic_id=ID, partition=0, epoch=1, incarnation=ID, updated_ms=0, entries=entries)
     return update_head(store, KEYS, lambda _: head, topic="t", topic_id=ID, partition=0, on_rotten=on_rotten).head

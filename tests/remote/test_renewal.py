@@ -12,10 +12,10 @@ import pytest
 from kit import rotation, weed
 from kit.tiers import until
 from tierd.base.clock import SystemClock
-from tierd.base.errors import Usage
+from tierd.base.errors import UsageError
 from tierd.remote.crc import crc32c
 from tierd.remote.probe import probe
-from tierd.remote.renewal import Renewal, files_of
+from tierd.remote.renewal import CredentialReloader, find_credential_files
 from tierd.remote.s3 import S3Options, S3Store
 
 PART = b"p" * (5 << 20)
@@ -24,14 +24,17 @@ PART = b"p" * (5 << 20)
 def test_finds_the_credential_and_certificate_files() -> None:
     here = {"AWS_SHARED_CREDENTIALS_FILE": "/c/credentials", "AWS_CONFIG_FILE": "/c/config"}
     usual = [Path("/c/credentials"), Path("/c/config")]
-    assert files_of(S3Options(), here) == usual
-    assert files_of(S3Options(), {}) == [Path("~/.aws/credentials").expanduser(), Path("~/.aws/config").expanduser()]
-    assert files_of(S3Options(access_key_id="a", secret_access_key="b"), here) == []
-    assert files_of(S3Options(), {**here, "AWS_ACCESS_KEY_ID": "a"}) == []
-    assert files_of(S3Options(profile="p"), {**here, "AWS_ACCESS_KEY_ID": "a"}) == usual
-    assert files_of(S3Options(ca_bundle=Path("/ca.pem")), here) == [*usual, Path("/ca.pem")]
+    assert find_credential_files(S3Options(), here) == usual
+    assert find_credential_files(S3Options(), {}) == [
+        Path("~/.aws/credentials").expanduser(),
+        Path("~/.aws/config").expanduser(),
+    ]
+    assert find_credential_files(S3Options(access_key_id="a", secret_access_key="b"), here) == []
+    assert find_credential_files(S3Options(), {**here, "AWS_ACCESS_KEY_ID": "a"}) == []
+    assert find_credential_files(S3Options(profile="p"), {**here, "AWS_ACCESS_KEY_ID": "a"}) == usual
+    assert find_credential_files(S3Options(ca_bundle=Path("/ca.pem")), here) == [*usual, Path("/ca.pem")]
     token = {**here, "AWS_WEB_IDENTITY_TOKEN_FILE": "/t/token", "AWS_CA_BUNDLE": "/ca.pem"}
-    assert files_of(S3Options(), token) == [*usual, Path("/t/token"), Path("/ca.pem")]
+    assert find_credential_files(S3Options(), token) == [*usual, Path("/t/token"), Path("/ca.pem")]
 
 
 class ReloadRecorder:
@@ -44,7 +47,7 @@ class ReloadRecorder:
         self.times += 1
         self.now.set()
         if self.wrong:
-            raise Usage("half a file")
+            raise UsageError("half a file")
 
     def once_more(self) -> None:
         assert self.now.wait(30)
@@ -53,7 +56,7 @@ class ReloadRecorder:
 
 def test_any_file_replacement_triggers_a_reload_and_other_files_do_not(tmp_path: Path) -> None:
     file, renewed = tmp_path / "credentials", ReloadRecorder()
-    renewal = Renewal([file, tmp_path / "none" / "config"], renewed, quiet_s=0.05)
+    renewal = CredentialReloader([file, tmp_path / "none" / "config"], renewed, quiet_s=0.05)
     renewal.start()
     try:
         file.write_text("made")
@@ -94,12 +97,12 @@ def _inotify() -> set[str]:
 
 def test_no_inotify_instance_is_used_without_files_or_after_close(tmp_path: Path) -> None:
     before = _inotify()
-    renewal = Renewal([], lambda: None)
+    renewal = CredentialReloader([], lambda: None)
     assert _inotify() <= before
     renewal.start()
     assert _inotify() <= before
     renewal.close()
-    watching = Renewal([tmp_path / "file"], lambda: None)
+    watching = CredentialReloader([tmp_path / "file"], lambda: None)
     watching.start()
     watching.close()
     until("the inotify instance is closed", lambda: _inotify() <= before)

@@ -6,7 +6,7 @@ from collections.abc import Callable
 import pytest
 
 from kit.clock import FakeClock
-from tierd.remote.errors import AccessRefused, BucketMissing, Damaged, NotFound, RemoteUnavailable, Throttled
+from tierd.remote.errors import AccessRefused, BucketMissing, NotFound, RemoteUnavailable, Throttled, TransferCorrupted
 from tierd.remote.retry import Retrier, RetryPolicy
 from tierd.remote.server_clock import ServerClock
 
@@ -45,7 +45,7 @@ def waits(clock: FakeClock) -> Waits:
     return Waits(clock)
 
 
-@pytest.mark.parametrize("error", [RemoteUnavailable("x"), Throttled("x"), Damaged("x")])
+@pytest.mark.parametrize("error", [RemoteUnavailable("x"), Throttled("x"), TransferCorrupted("x")])
 def test_transient_errors_are_retried(clock: FakeClock, waits: Waits, error: Exception) -> None:
     assert Retrier(RetryPolicy(tries=4), clock, waits).run(failing(error, 3)) == 3
     assert len(waits.pauses_ms) == 3

@@ -16,9 +16,9 @@ from botocore.exceptions import ClientError
 
 from kit import weed
 from tierd.base.clock import SystemClock
-from tierd.base.errors import Usage
-from tierd.config.contradictions import contradictions
-from tierd.config.model import S3, Remote, Settings
+from tierd.base.errors import UsageError
+from tierd.config.contradictions import find_conflicts
+from tierd.config.model import S3, RemoteSettings, Settings
 from tierd.config.s3 import Sse, StorageClass
 from tierd.remote import crc
 from tierd.remote.probe import probe
@@ -183,17 +183,17 @@ def test_sse_c_key_file_is_32_bytes_raw_or_base64(tmp_path: Path) -> None:
         assert read_customer_key(file) == KEY
     for wrong in (b"", KEY[:31], b"secret secret", base64.b64encode(KEY[:16])):
         file.write_bytes(wrong)
-        with pytest.raises(Usage, match="must contain a key of 32 bytes") as caught:
+        with pytest.raises(UsageError, match="must contain a key of 32 bytes") as caught:
             read_customer_key(file)
         assert not wrong or repr(wrong) not in str(caught.value)
-    with pytest.raises(Usage, match="No such file"):
+    with pytest.raises(UsageError, match="No such file"):
         read_customer_key(tmp_path / "none")
 
 
 def test_settings_become_options(tmp_path: Path) -> None:
     sse = Sse(mode="aws:kms", kms_key_id="k", bucket_key=False)
     s3 = S3(sse=sse, storage_class=StorageClass(log="GLACIER_IR"), requester_pays=True, proxy="http://p:1")
-    options = S3Options.of(Remote(url="s3://b/", s3=s3))
+    options = S3Options.of(RemoteSettings(url="s3://b/", s3=s3))
     assert (options.sse, options.kms_key_id, options.bucket_key) == ("aws:kms", "k", False)
     assert options.classes == {"log": "GLACIER_IR"}
     assert (options.requester_pays, options.proxy) == (True, "http://p:1")
@@ -212,8 +212,10 @@ def test_settings_become_options(tmp_path: Path) -> None:
     ],
 )
 def test_conflicting_s3_settings_are_rejected(tmp_path: Path, s3: S3, path: str) -> None:
-    settings = Settings(data_dirs=(tmp_path / "d",), state_dir=tmp_path / "s", remote=Remote(url="s3://b/", s3=s3))
-    (problem,) = contradictions(settings)
+    settings = Settings(
+        data_dirs=(tmp_path / "d",), state_dir=tmp_path / "s", remote=RemoteSettings(url="s3://b/", s3=s3)
+    )
+    (problem,) = find_conflicts(settings)
     assert problem.path == path
     assert "hidden" not in str(problem)
 
@@ -221,6 +223,6 @@ def test_conflicting_s3_settings_are_rejected(tmp_path: Path, s3: S3, path: str)
 def test_sse_c_is_allowed_over_loopback_or_https(tmp_path: Path) -> None:
     sse = Sse(mode="customer", customer_key_file=tmp_path / "k")
     for endpoint in ("http://127.0.0.1:9", "https://s3.lan", None):
-        remote = Remote(url="s3://b/", s3=S3(endpoint=endpoint, sse=sse))
+        remote = RemoteSettings(url="s3://b/", s3=S3(endpoint=endpoint, sse=sse))
         settings = Settings(data_dirs=(tmp_path / "d",), state_dir=tmp_path / "s", remote=remote)
-        assert list(contradictions(settings)) == []
+        assert list(find_conflicts(settings)) == []

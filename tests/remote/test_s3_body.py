@@ -5,7 +5,7 @@ import io
 import pytest
 from botocore.utils import determine_content_length
 
-from tierd.remote.s3_body import PIECE_BYTES, SMALL_BYTES, S3Body, body_of
+from tierd.remote.s3_body import PIECE_BYTES, SMALL_BYTES, S3Body, create_body
 
 DATA = bytes(range(256)) * (PIECE_BYTES // 128 + 3)
 
@@ -44,7 +44,7 @@ def test_non_byte_buffers_are_sent_as_bytes() -> None:
 
 @pytest.mark.parametrize("size", [0, 1, SMALL_BYTES])
 def test_small_bodies_avoid_expect_100_continue(size: int) -> None:
-    body = body_of(memoryview(DATA)[:size])
+    body = create_body(memoryview(DATA)[:size])
     assert isinstance(body, bytearray)  # botocore waits for "100 Continue" if the body has a `read` method
     assert body == DATA[:size]
-    assert isinstance(body_of(memoryview(DATA)[: SMALL_BYTES + 1]), S3Body)
+    assert isinstance(create_body(memoryview(DATA)[: SMALL_BYTES + 1]), S3Body)

@@ -12,12 +12,12 @@ from kit import weed
 from tierd.base.clock import SystemClock
 from tierd.remote import crc
 from tierd.remote.errors import AccessRefused
-from tierd.remote.facts import BucketFacts, Rule, facts_of, warnings
+from tierd.remote.facts import BucketConfig, LifecycleRule, bucket_warnings, read_bucket_config
 from tierd.remote.retry import RetryPolicy
 from tierd.remote.s3 import S3Store
-from tierd.remote.s3_errors import mapped
-from tierd.remote.versions import versioned
-from tierd.remote.watched import WatchedStore
+from tierd.remote.s3_errors import map_error
+from tierd.remote.versions import as_versioned_store
+from tierd.remote.watched import MonitoredStore
 
 if TYPE_CHECKING:
     from kit.weed import Weed
@@ -64,9 +64,9 @@ def rules(store: S3Store, *definitions: dict[str, Any]) -> None:
 
 
 def warnings_for(store: S3Store, prefix: str = "tier/") -> list[str]:
-    facts = facts_of(WatchedStore(store, SystemClock()))
+    facts = read_bucket_config(MonitoredStore(store, SystemClock()))
     assert facts is not None
-    return warnings(facts, prefix)
+    return bucket_warnings(facts, prefix)
 
 
 def test_warns_about_a_missing_abort_multipart_rule(moto: S3Store) -> None:
@@ -118,7 +118,7 @@ def test_warns_about_missing_permissions(moto: S3Store) -> None:
 
 
 def test_harmless_rule_leaves_only_the_versioning_warning() -> None:
-    rule = Rule(
+    rule = LifecycleRule(
         name="x",
         prefix="tier/",
         tagged=False,
@@ -127,25 +127,25 @@ def test_harmless_rule_leaves_only_the_versioning_warning() -> None:
         old_versions_go=True,
         aborts_uploads=True,
     )
-    facts = BucketFacts(versioning="Suspended", rules=(rule,))
-    assert warnings(facts, "tier/") == [
+    facts = BucketConfig(versioning="Suspended", rules=(rule,))
+    assert bucket_warnings(facts, "tier/") == [
         "versioning is suspended: deleted and replaced objects remain as old versions until a lifecycle rule or "
         "`tierd sweep --purge-versions` removes them"
     ]
-    assert "AbortIncomplete" in warnings(facts, "")[0], "the rule does not cover the whole prefix"
+    assert "AbortIncomplete" in bucket_warnings(facts, "")[0], "the rule does not cover the whole prefix"
 
 
 @pytest.mark.parametrize(("prefix", "applies"), [("", True), ("tier/", True), ("other/", False), ("tier/t-", False)])
 def test_only_a_rule_that_covers_the_prefix_expires_old_versions(prefix: str, applies: bool) -> None:
-    rule = Rule(
+    rule = LifecycleRule(
         name="r", prefix=prefix, tagged=False, expires=False, moves_to=(), old_versions_go=True, aborts_uploads=True
     )
-    note = warnings(BucketFacts(versioning="Enabled", rules=(rule,)), "tier/")[-1]
+    note = bucket_warnings(BucketConfig(versioning="Enabled", rules=(rule,)), "tier/")[-1]
     assert ("until a lifecycle rule" in note) == applies
 
 
 def test_versions_are_listed_by_key_and_deleted_permanently(either: S3Store) -> None:
-    kept = versioned(WatchedStore(either, SystemClock()))
+    kept = as_versioned_store(MonitoredStore(either, SystemClock()))
     assert kept is not None
     assert kept.keeps_versions()
     for body in (b"1", b"22", b"333"):
@@ -218,6 +218,6 @@ def test_denied_batch_delete_is_reported_per_key(moto: S3Store) -> None:
     ("code", "denied"), [("AccessDenied", True), ("ExpiredToken", False), ("KMS.DisabledException", False)]
 )
 def test_only_access_denied_is_marked_as_denied(code: str, denied: bool) -> None:
-    error = mapped("k", refusal(code))
+    error = map_error("k", refusal(code))
     assert isinstance(error, AccessRefused)
     assert error.denied is denied

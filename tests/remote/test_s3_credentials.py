@@ -10,7 +10,7 @@ from kit.clock import FakeClock
 from kit.cloud import BODY, Cloud
 from tierd.base.clock import Clock
 from tierd.remote.errors import AccessRefused
-from tierd.remote.renewal import AGAIN_MS
+from tierd.remote.renewal import MIN_RELOAD_INTERVAL_MS
 from tierd.remote.retry import RetryPolicy
 from tierd.remote.s3 import S3Options, S3Store
 
@@ -65,7 +65,7 @@ def test_reload_of_revoked_instance_credentials_is_rate_limited(instance: Cloud)
     instance.revoke()
     with pytest.raises(AccessRefused, match="ExpiredToken"):
         store.get("k")
-    clock.advance(AGAIN_MS)
+    clock.advance(MIN_RELOAD_INTERVAL_MS)
     assert store.get("k") == BODY
     store.close()
 
@@ -79,7 +79,7 @@ def test_recovers_when_instance_metadata_was_unavailable_at_startup(instance: Cl
     instance.away = False
     with pytest.raises(AccessRefused, match="credentials"):
         store.get("k")
-    clock.advance(AGAIN_MS)
+    clock.advance(MIN_RELOAD_INTERVAL_MS)
     assert store.get("k") == BODY
     store.close()
 

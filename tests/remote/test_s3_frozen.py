@@ -11,8 +11,8 @@ from botocore.exceptions import ClientError
 
 from kit.cli import tierd
 from tierd.base.clock import SystemClock
-from tierd.base.errors import Archived, RemoteUnavailable, Usage
-from tierd.config.model import Remote
+from tierd.base.errors import Archived, RemoteUnavailable, UsageError
+from tierd.config.model import RemoteSettings
 from tierd.ipc.calls import ErrorReply
 from tierd.remote import crc
 from tierd.remote.errors import ObjectArchived
@@ -20,7 +20,7 @@ from tierd.remote.keys import Keys
 from tierd.remote.open import Bucket, open_store
 from tierd.remote.retry import RetryPolicy
 from tierd.remote.s3 import S3Options, S3Store
-from tierd.remote.watched import WatchedStore
+from tierd.remote.watched import MonitoredStore
 from tierd.storage.disk import PosixDisk
 from tierd.tiering.restore.thaw import thaw
 
@@ -57,11 +57,11 @@ def store(moto_endpoint: str) -> Iterator[S3Store]:
 
 
 def bucket_of(store: S3Store) -> Bucket:
-    return Bucket(WatchedStore(store, SystemClock()), Keys(""), "s3://b/")
+    return Bucket(MonitoredStore(store, SystemClock()), Keys(""), "s3://b/")
 
 
 def test_reading_an_archived_object_fails_without_marking_the_bucket_unavailable(store: S3Store) -> None:
-    watched = WatchedStore(store, SystemClock())
+    watched = MonitoredStore(store, SystemClock())
     with pytest.raises(ObjectArchived, match=r"one-.*InvalidObjectState.*restore --thaw") as caught:
         watched.get(ONE + ".log", 2, 4)
     assert store.requests["get_object"] == 1, "not retried"
@@ -164,7 +164,7 @@ def test_restore_thaw_command_reports_progress(
 
 
 def test_thaw_is_rejected_for_a_file_bucket(tmp_path: Path) -> None:
-    remote = Remote(url=f"file:{tmp_path}")
+    remote = RemoteSettings(url=f"file:{tmp_path}")
     bucket = open_store(f"file:{tmp_path}", remote, disk=PosixDisk(), clock=SystemClock())
-    with pytest.raises(Usage, match="is not an S3 bucket"):
+    with pytest.raises(UsageError, match="is not an S3 bucket"):
         thaw(bucket, (), days=1, tier="Standard", dry=True)

@@ -23,8 +23,8 @@ from kit.providers import (
     target,
 )
 from tierd.base.clock import SystemClock
-from tierd.base.errors import StartRefused, Usage
-from tierd.config.model import S3, Remote
+from tierd.base.errors import StartRefused, UsageError
+from tierd.config.model import S3, RemoteSettings
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import (
     AccessRefused,
@@ -35,7 +35,7 @@ from tierd.remote.errors import (
     RemoteUnavailable,
     Throttled,
 )
-from tierd.remote.facts import warnings
+from tierd.remote.facts import bucket_warnings
 from tierd.remote.open import open_store
 from tierd.remote.probe import MULTIPART_RETRY_MS, Prober
 from tierd.remote.retry import RetryPolicy
@@ -267,7 +267,9 @@ def test_open_store_probes_before_the_first_write_and_never_for_reads(store, ser
     url = f"s3://{store.bucket}/p/"
     etag = put(store, "p/k").etag
     server.requests.clear()
-    with closing(open_store(url, Remote(url=url, s3=s3), disk=PosixDisk(), clock=SystemClock()).store) as opened:
+    with closing(
+        open_store(url, RemoteSettings(url=url, s3=s3), disk=PosixDisk(), clock=SystemClock()).store
+    ) as opened:
         assert opened.get("p/k", 0, 2, if_match=opened.head("p/k").etag) == b"01"
         assert len(list(opened.list("p/"))) == 1
         assert {method(request) for request in server.requests} == {"GET", "HEAD"}
@@ -373,14 +375,14 @@ def test_sse_c_is_refused_for_a_cleartext_endpoint_from_the_environment(tmp_path
     """Creating a client sends no request."""
     (tmp_path / "key").write_bytes(bytes(32))
     monkeypatch.setenv("AWS_ENDPOINT_URL", "http://s3.invalid:9000")
-    with pytest.raises(Usage, match="use https"):
+    with pytest.raises(UsageError, match="use https"):
         make_client(weed.options(None, sse="customer", customer_key_file=tmp_path / "key"))
 
 
 def test_directory_buckets_are_refused():
     url = "s3://logs--usw2-az1--x-s3/tier/"
-    with pytest.raises(Usage, match="directory bucket"):
-        open_store(url, Remote(url=url), disk=PosixDisk(), clock=SystemClock())
+    with pytest.raises(UsageError, match="directory bucket"):
+        open_store(url, RemoteSettings(url=url), disk=PosixDisk(), clock=SystemClock())
 
 
 @pytest.mark.s3
@@ -390,4 +392,4 @@ def test_minio_lists_uploads_below_a_prefix_and_needs_no_lifecycle_rule(minio_bu
     assert [found.key for found in store.list_uploads("tier/uploads/")] == [inside.key]
     inside.abort()
     outside.abort()
-    assert warnings(store.facts(), "tier/") == []
+    assert bucket_warnings(store.facts(), "tier/") == []

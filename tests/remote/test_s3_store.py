@@ -14,23 +14,23 @@ from botocore.exceptions import (
 )
 
 from tierd.base.clock import SystemClock
-from tierd.base.errors import TierdError, Usage
-from tierd.config.model import S3, Remote
+from tierd.base.errors import TierdError, UsageError
+from tierd.config.model import S3, RemoteSettings
 from tierd.remote import crc
 from tierd.remote.errors import (
     AccessRefused,
     BucketMissing,
-    Damaged,
     NotFound,
     PreconditionFailed,
     RemoteUnavailable,
     RequestRefused,
     Throttled,
+    TransferCorrupted,
 )
 from tierd.remote.retry import RetryPolicy
 from tierd.remote.s3 import S3Options, S3Store
 from tierd.remote.s3_client import make_client
-from tierd.remote.s3_errors import MAPPED, mapped
+from tierd.remote.s3_errors import BODY_READ_ERRORS, map_error
 from tierd.remote.store import PIECE_BYTES, ObjectInfo
 
 QUICK = RetryPolicy(tries=4, first_ms=1, longest_ms=2)
@@ -227,7 +227,7 @@ def test_corrupted_download_is_detected_and_retried(store: Faulty) -> None:
 
 
 def test_crc_mismatch_in_the_put_response_is_an_error(store: Faulty) -> None:
-    with pytest.raises(Damaged, match="CRC-32C of the stored object differs"):
+    with pytest.raises(TransferCorrupted, match="CRC-32C of the stored object differs"):
         store.stored("k", {"ChecksumCRC32C": crc.to_header(1), "ETag": '"e"'}, 1, 2, None)
 
 
@@ -308,7 +308,7 @@ def client_error(status: int, code: str, message: str = "m") -> ClientError:
         (client_error(403, "AccessDenied"), AccessRefused),
         (client_error(403, "403"), AccessRefused),
         (client_error(400, "ExpiredToken"), AccessRefused),
-        (client_error(400, "BadDigest"), Damaged),
+        (client_error(400, "BadDigest"), TransferCorrupted),
         (client_error(400, "RequestTimeout"), RemoteUnavailable),
         (client_error(503, "SlowDown"), Throttled),
         (client_error(429, "?"), Throttled),
@@ -326,13 +326,13 @@ def client_error(status: int, code: str, message: str = "m") -> ClientError:
     ],
 )
 def test_botocore_errors_map_to_tierd_errors(error: Exception, becomes: type[TierdError]) -> None:
-    assert isinstance(error, MAPPED)
-    assert type(mapped("the/key", error)) is becomes
-    assert "the/key" in str(mapped("the/key", error))
+    assert isinstance(error, BODY_READ_ERRORS)
+    assert type(map_error("the/key", error)) is becomes
+    assert "the/key" in str(map_error("the/key", error))
 
 
 def test_options_from_the_settings() -> None:
-    remote = Remote(url="s3://b/p/", s3=S3(endpoint="http://127.0.0.1:1", region="r", access_key_id="k"))
+    remote = RemoteSettings(url="s3://b/p/", s3=S3(endpoint="http://127.0.0.1:1", region="r", access_key_id="k"))
     actual = S3Options.of(remote)
     assert (actual.endpoint, actual.region, actual.path_style, actual.access_key_id) == (
         "http://127.0.0.1:1",
@@ -344,7 +344,7 @@ def test_options_from_the_settings() -> None:
 
 
 def test_unknown_profile_or_invalid_endpoint_is_a_usage_error() -> None:
-    with pytest.raises(Usage, match="no-such-profile"):
+    with pytest.raises(UsageError, match="no-such-profile"):
         make_client(options("http://127.0.0.1:1", profile="no-such-profile"))
-    with pytest.raises(Usage):
+    with pytest.raises(UsageError):
         make_client(options("not a url"))

@@ -14,21 +14,21 @@ from hypothesis import strategies as st
 from kit.aiven import TRANSFORMED, local_segment, manifests, recorded_ring
 from tierd.base.errors import CorruptFile, StartRefused
 from tierd.remote import oaep
-from tierd.remote.body import Body, body_of
-from tierd.remote.chunks import ChunkIndex, chunks_over, sealed_chunks, variable_chunks
+from tierd.remote.body import ChunkDecoder, create_chunk_decoder
+from tierd.remote.chunks import ChunkIndex, encrypted_chunks, find_chunks, variable_chunks
 from tierd.remote.errors import KeyMissing
-from tierd.remote.keyring import NO_KEYS, load_ring
+from tierd.remote.keyring import NO_KEYS, load_key_ring
 from tierd.remote.keys import SegmentName
-from tierd.remote.manifest import Encryption, Manifest, parse_manifest
+from tierd.remote.manifest import Manifest, ManifestEncryption, parse_manifest
 from tierd.remote.ranges import ByteRange
-from tierd.remote.transform import SEAL_BYTES, Secret, Transform
+from tierd.remote.transform import ENCRYPTION_OVERHEAD_BYTES, SegmentCipher, Transform
 
 KEY = rsa.generate_private_key(public_exponent=65537, key_size=2048)
 
 
-def opened(path: Path) -> tuple[Manifest, Body]:
+def opened(path: Path) -> tuple[Manifest, ChunkDecoder]:
     manifest = parse_manifest(path.read_bytes(), path.name)
-    return manifest, body_of(manifest, recorded_ring(), path.name)
+    return manifest, create_chunk_decoder(manifest, recorded_ring(), path.name)
 
 
 def source_of(variant: str, manifest: Manifest) -> bytes:
@@ -85,7 +85,7 @@ def test_modified_byte_in_an_encrypted_chunk_is_detected(variant: str) -> None:
     path = manifests(variant)[0]
     manifest, body = opened(path)
     stored = path.with_suffix(".log").read_bytes()
-    chunk = chunks_over(manifest.chunks, 0, 1)[0]
+    chunk = find_chunks(manifest.chunks, 0, 1)[0]
     for at in range(0, chunk.stored.stop, 97):
         raw = bytearray(stored[: chunk.stored.stop])
         raw[at] ^= 0x10
@@ -101,7 +101,7 @@ def test_modified_byte_in_an_encrypted_chunk_is_detected(variant: str) -> None:
 def test_truncated_chunk_raises_corrupt_file(variant: str) -> None:
     path = manifests(variant)[0]
     manifest, body = opened(path)
-    chunk = chunks_over(manifest.chunks, 0, 1)[0]
+    chunk = find_chunks(manifest.chunks, 0, 1)[0]
     stored = path.with_suffix(".log").read_bytes()[: chunk.stored.stop]
     for size in (*range(40), *range(40, len(stored), 501), len(stored) - 1):
         with pytest.raises(CorruptFile, match=r"^the-log: byte 0: "):
@@ -111,7 +111,7 @@ def test_truncated_chunk_raises_corrupt_file(variant: str) -> None:
 def test_decompression_bomb_is_rejected() -> None:
     """The frame holds 256 MiB of zeros in a few KiB."""
     bomb = Transform(compressed=True).store(bytes(256 * 1024 * 1024))
-    body = Body(variable_chunks(1000, 1000, (len(bomb),)), Transform(compressed=True))
+    body = ChunkDecoder(variable_chunks(1000, 1000, (len(bomb),)), Transform(compressed=True))
     with pytest.raises(CorruptFile, match="268435456 bytes, but the manifest specifies 1000"):
         body.restore(bomb, ByteRange(0, 1000), "x")
 
@@ -126,13 +126,13 @@ def test_decompression_bomb_is_rejected() -> None:
 def test_any_range_round_trips_through_chunk_encoding(
     data: bytes, chunk_bytes: int, compressed: bool, encrypted: bool, cut: tuple[float, float]
 ) -> None:
-    transform = Transform(compressed, Secret(bytes(32), b"a" * 32) if encrypted else None)
+    transform = Transform(compressed, SegmentCipher(bytes(32), b"a" * 32) if encrypted else None)
     stored = [transform.store(data[at : at + chunk_bytes]) for at in range(0, len(data), chunk_bytes)]
     if compressed:
         index: ChunkIndex = variable_chunks(len(data), chunk_bytes, tuple(map(len, stored)))
     else:
-        index = sealed_chunks(len(data), chunk_bytes, SEAL_BYTES if encrypted else 0)
-    body, whole = Body(index, transform), b"".join(stored)
+        index = encrypted_chunks(len(data), chunk_bytes, ENCRYPTION_OVERHEAD_BYTES if encrypted else 0)
+    body, whole = ChunkDecoder(index, transform), b"".join(stored)
     assert index.stored_bytes == len(whole)
     start = int(min(cut) * (len(data) - 1))
     part = ByteRange(start, max(start + 1, int(max(cut) * len(data))))
@@ -171,15 +171,15 @@ def test_missing_key_error_names_the_key_id() -> None:
     path = manifests("enc")[0]
     manifest = parse_manifest(path.read_bytes(), path.name)
     with pytest.raises(KeyMissing, match="key 'key1'"):
-        body_of(manifest, NO_KEYS, path.name)
+        create_chunk_decoder(manifest, NO_KEYS, path.name)
 
 
 @pytest.mark.parametrize("data_key", ["key1", "key1:", "key1:!", "key1:AAAA", "key1:" + "A" * 344])
 def test_malformed_data_key_raises_corrupt_file(data_key: str) -> None:
     with pytest.raises(CorruptFile, match=r"^m: byte 0: encryption\.dataKey"):
-        recorded_ring().open(Encryption(data_key, "AAAA"), "m")
+        recorded_ring().open(ManifestEncryption(data_key, "AAAA"), "m")
     with pytest.raises(CorruptFile, match=r"^m: byte 0: encryption\.aad"):
-        recorded_ring().open(Encryption(data_key, "A"), "m")
+        recorded_ring().open(ManifestEncryption(data_key, "A"), "m")
 
 
 def test_repr_never_shows_key_material(tmp_path: Path) -> None:
@@ -190,7 +190,7 @@ def test_repr_never_shows_key_material(tmp_path: Path) -> None:
     assert repr(secret.key) not in repr(secret)
     assert repr(secret) == f"{type(secret).__name__}()"
     assert repr(recorded_ring()) == "KeyRing(key1)"
-    assert repr(secret.key)[2:-1] not in repr(body_of(manifest, recorded_ring(), "m"))
+    assert repr(secret.key)[2:-1] not in repr(create_chunk_decoder(manifest, recorded_ring(), "m"))
 
 
 def test_invalid_key_file_is_rejected_without_quoting_it(tmp_path: Path) -> None:
@@ -211,7 +211,7 @@ def test_invalid_key_file_is_rejected_without_quoting_it(tmp_path: Path) -> None
     }
     for path, why in cases.items():
         with pytest.raises(StartRefused, match=why) as caught:
-            load_ring([path])
+            load_key_ring([path])
         assert "hunter2" not in str(caught.value)
         assert caught.value.__cause__ is None or isinstance(caught.value.__cause__, OSError)
-    assert load_ring([written("k.pem", pem(KEY))]).ids == {"k"}
+    assert load_key_ring([written("k.pem", pem(KEY))]).ids == {"k"}

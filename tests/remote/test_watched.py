@@ -10,7 +10,7 @@ from tierd.remote.crc import crc32c
 from tierd.remote.errors import AccessRefused, NotFound
 from tierd.remote.memory import MemoryStore
 from tierd.remote.store import ObjectInfo
-from tierd.remote.watched import WatchedStore
+from tierd.remote.watched import MonitoredStore
 
 
 class ScriptedStore(MemoryStore):
@@ -33,7 +33,7 @@ class ScriptedStore(MemoryStore):
 
 def test_not_found_counts_as_available_and_an_outage_does_not() -> None:
     clock = FakeClock()
-    store = WatchedStore(ScriptedStore(clock), clock)
+    store = MonitoredStore(ScriptedStore(clock), clock)
     with pytest.raises(NotFound):
         store.head("none")
     clock.advance(5_000)
@@ -50,7 +50,7 @@ def test_not_found_counts_as_available_and_an_outage_does_not() -> None:
 
 def test_refusal_is_reported_separately_from_no_response() -> None:
     clock = FakeClock()
-    store = WatchedStore(ScriptedStore(clock), clock)
+    store = MonitoredStore(ScriptedStore(clock), clock)
     for key, refusal in (("denied", "AccessDenied"), ("away", None), ("denied", "AccessDenied")):
         with pytest.raises(RemoteUnavailable):
             store.head(key)
@@ -64,7 +64,7 @@ def test_refusal_is_reported_separately_from_no_response() -> None:
 def test_stuck_call_is_visible_while_other_calls_succeed() -> None:
     clock = FakeClock()
     backend = ScriptedStore(clock)
-    store = WatchedStore(backend, clock)
+    store = MonitoredStore(backend, clock)
     store.put("slow", b"x", crc32c=crc32c(b"x"))
     stuck = threading.Thread(target=store.head, args=("slow",))
     stuck.start()

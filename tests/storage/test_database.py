@@ -12,7 +12,7 @@ from tierd.broker.registry import Registry
 from tierd.config.state_files import BALLAST
 from tierd.config.topic import MIB
 from tierd.storage import ballast, database
-from tierd.storage.database import DatabaseDamaged, open_database, set_aside, transaction
+from tierd.storage.database import DatabaseDamaged, open_database, quarantine_database, transaction
 from tierd.tiering.catalog import Catalog
 from tierd.tiering.equipment import open_catalog
 
@@ -39,7 +39,7 @@ def test_a_full_disk_is_that_and_gives_its_ballast(disk: Path) -> None:
     path = disk / NAME
     db = open_database(path, STEPS, "test")
     write(db, path, 1)
-    ballast.look(disk)
+    ballast.update_ballast(disk)
     held = (disk / BALLAST).stat()
     assert held.st_size == ballast.ballast_bytes(disk) == held.st_blocks * 512
     filler = mounts.fill(disk)
@@ -51,10 +51,10 @@ def test_a_full_disk_is_that_and_gives_its_ballast(disk: Path) -> None:
     mounts.fill(disk)
     with pytest.raises(DiskFull):
         write(db, path, 4, 64 << 10)
-    ballast.look(disk)
+    ballast.update_ballast(disk)
     assert not (disk / BALLAST).exists()
     filler.unlink()
-    ballast.look(disk)
+    ballast.update_ballast(disk)
     assert (disk / BALLAST).stat().st_size == held.st_size
     write(db, path, 5, 64 << 10)
     db.close()
@@ -64,10 +64,10 @@ def test_a_full_disk_is_that_and_gives_its_ballast(disk: Path) -> None:
 
 
 def test_a_look_releases_it_before_the_disk_is_full(disk: Path) -> None:
-    ballast.look(disk)
+    ballast.update_ballast(disk)
     with (disk / "filler").open("wb") as file:
         file.write(bytes(7 * MIB + 256 * 1024))
-    ballast.look(disk)
+    ballast.update_ballast(disk)
     assert not (disk / BALLAST).exists()
 
 
@@ -91,7 +91,7 @@ def test_nothing_is_set_aside_or_given_up_on_a_full_disk(disk: Path, kind: type[
 
 
 def test_a_lock_is_no_damage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(database, "BUSY_S", 0.01)
+    monkeypatch.setattr(database, "BUSY_TIMEOUT_S", 0.01)
     path = tmp_path / NAME
     catalog = Catalog.open(path)
     catalog.put("a", "b")
@@ -132,7 +132,7 @@ def test_damage_goes_aside_with_all_that_belongs_to_it(tmp_path: Path, raw: byte
         Catalog.open(path)
     for beside in ("-wal", "-shm"):
         path.with_name(NAME + beside).write_bytes(b"kept")
-    kept = set_aside(path)
+    kept = quarantine_database(path)
     assert kept.read_bytes() == broken
     assert {kept.with_name(kept.name + beside).read_bytes() for beside in ("-wal", "-shm")} == {b"kept"}
     assert {one.name for one in tmp_path.iterdir()} == {kept.name, f"{kept.name}-wal", f"{kept.name}-shm"}

@@ -25,9 +25,9 @@ from kit.logs import SMALL, Place, log_bytes
 from kit.watched import FAR_MS
 from tierd.storage import names
 from tierd.storage.disk import PosixDisk
-from tierd.tiering.watching.holding import Links
-from tierd.tiering.watching.pins import Pins
-from tierd.tiering.watching.scan import Look, scan
+from tierd.tiering.watching.holding import HardLinkHolder
+from tierd.tiering.watching.pins import PinStore
+from tierd.tiering.watching.scan import ScanResult, scan_log_dirs
 
 PARTITIONS = 30
 SUFFIXES = (".log", ".index", ".timeindex")
@@ -110,12 +110,14 @@ def served(log_dir, root, *, clean):
 def pinned(log_dir, pin_dir):
     """The records in the closed segments that watch mode keeps for its copier."""
     disk = PosixDisk()
-    pins = Pins(disk, Links(disk))
+    pins = PinStore(disk, HardLinkHolder(disk))
     pins.load(log_dir, pin_dir)
     found = {}
-    for part, replica in scan(Look(), [log_dir], wanted=lambda _: True, now_ms=FAR_MS).replicas.by_id.items():
+    for part, replica in scan_log_dirs(
+        ScanResult(), [log_dir], wanted=lambda _: True, now_ms=FAR_MS
+    ).replicas.by_id.items():
         pins.pin(replica, stable_to=2**62)
-        stock = pins.stock(part).stable
+        stock = pins.segments(part).stable
         assert all(segment.next_base == following.base for segment, following in pairwise(stock.closed))
         logs = ((stock.directory / names.log_file(s.base)).read_bytes()[: s.size_bytes] for s in stock.closed)
         found[str(replica.name)] = records_in(b"".join(logs))

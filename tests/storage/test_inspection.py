@@ -8,7 +8,7 @@ from kit.log_dirs import rename_segment, v2, write_partition, write_segment
 from tierd.base.errors import CorruptFile
 from tierd.storage.disk import PosixDisk
 from tierd.storage.inspection import SegmentFiles, inspect_partition, measure_segment, position_of, resolve_files
-from tierd.storage.leftovers import tidy
+from tierd.storage.leftovers import clean_up_leftovers
 
 
 @pytest.fixture
@@ -21,7 +21,7 @@ def logs(directory):
     files = resolve_files(directory)
     paths = [files.segment(base).path() for base in files.bases]
     contents = [path.read_bytes() for path in paths]
-    tidy(directory, PosixDisk())
+    clean_up_leftovers(directory, PosixDisk())
     assert [path.read_bytes() for path in sorted(directory.glob("*.log*"))] == contents
     return [path.name[18:] for path in paths]
 

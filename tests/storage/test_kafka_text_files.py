@@ -4,14 +4,14 @@ import pytest
 
 from tierd.base.errors import CorruptFile, StartRefused
 from tierd.base.ids import TopicPartition, Uuid
-from tierd.config.load import Options, load
+from tierd.config.load import CommandLineOptions, load
 from tierd.daemon.directories import with_adopted_node_id
 from tierd.storage.checkpoints import read_checkpoint
 from tierd.storage.disk import PosixDisk
 from tierd.storage.epochs import EpochEntry, parse_epochs
-from tierd.storage.identity import identify, read_identity, topic_id_of
+from tierd.storage.identity import load_or_assign_identity, read_identity, read_topic_id
 from tierd.storage.metadata import parse_meta_properties, parse_partition_metadata
-from tierd.storage.offset_files import OffsetFiles
+from tierd.storage.offset_files import OffsetCheckpoints
 
 ID = "pg2V57h6Q-ieqnbLpTHdaA"
 T0, T1 = TopicPartition("t", 0), TopicPartition("t", 1)
@@ -28,7 +28,7 @@ T0, T1 = TopicPartition("t", 0), TopicPartition("t", 1)
 )
 def test_checkpoint_variants(tmp_path, raw):
     (tmp_path / "c").write_bytes(raw)
-    files = OffsetFiles(tmp_path, PosixDisk())
+    files = OffsetCheckpoints(tmp_path, PosixDisk())
     assert files.read("c") == {T0: 5, T1: 7}
     files.strike("c", T0)
     assert read_checkpoint(tmp_path / "c") == {T1: 7}
@@ -50,7 +50,7 @@ def test_epochs_and_partition_metadata_with_crlf():
 @pytest.mark.parametrize("raw", [b"", b"version: 0\ntopic_id: " + b"A" * 22])
 def test_empty_file_and_zero_id_are_no_topic_id(tmp_path, raw):
     (tmp_path / "partition.metadata").write_bytes(raw)
-    assert topic_id_of(tmp_path) is None
+    assert read_topic_id(tmp_path) is None
 
 
 @pytest.mark.parametrize(
@@ -65,23 +65,23 @@ def test_zookeeper_meta_properties(raw):
 def test_adoption_leaves_zookeeper_meta_properties_unchanged(tmp_path, cluster):
     text = f"version=0\nbroker.id=1001\n{cluster}"
     (tmp_path / "meta.properties").write_text(text)
-    first = identify(tmp_path, PosixDisk(), 1001, None)
+    first = load_or_assign_identity(tmp_path, PosixDisk(), 1001, None)
     assert (tmp_path / "meta.properties").read_text() == text
     assert first.directory_id is not None
     assert first.cluster_id == ID if cluster else first.cluster_id
-    assert identify(tmp_path, PosixDisk(), 1001, None) == read_identity(tmp_path) == first
+    assert load_or_assign_identity(tmp_path, PosixDisk(), 1001, None) == read_identity(tmp_path) == first
     with pytest.raises(StartRefused, match=r"node\.id = 1001"):
-        identify(tmp_path, PosixDisk(), 1, None)
+        load_or_assign_identity(tmp_path, PosixDisk(), 1, None)
 
     (tmp_path / "meta.properties").write_text(f"{text}directory.id={ID}\n")  # as Kafka 3.7 and later add it
-    assert identify(tmp_path, PosixDisk(), 1001, None) == first
+    assert load_or_assign_identity(tmp_path, PosixDisk(), 1001, None) == first
     (tmp_path / "meta.properties").unlink()
-    fresh = identify(tmp_path, PosixDisk(), 1, None)
+    fresh = load_or_assign_identity(tmp_path, PosixDisk(), 1, None)
     assert fresh.directory_id != first.directory_id
     assert read_identity(tmp_path) == fresh
 
 
 def test_broker_id_is_the_default_node_id(tmp_path):
     (tmp_path / "meta.properties").write_text("version=0\nbroker.id=1001\n")
-    assert with_adopted_node_id(load(Options(data=(tmp_path,)))).node_id == 1001
-    assert with_adopted_node_id(load(Options(data=(tmp_path,), node_id=1))).node_id == 1
+    assert with_adopted_node_id(load(CommandLineOptions(data=(tmp_path,)))).node_id == 1001
+    assert with_adopted_node_id(load(CommandLineOptions(data=(tmp_path,), node_id=1))).node_id == 1

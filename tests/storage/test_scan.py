@@ -10,7 +10,7 @@ import pytest
 from kit.golden import golden, golden_files
 from tierd.base.errors import CorruptFile
 from tierd.storage import scan as scanning
-from tierd.storage.batch import encode_batch, patch, walk
+from tierd.storage.batch import assign_offset_and_epoch, encode_batch, iter_batches
 from tierd.storage.records import Record
 from tierd.storage.scan import SegmentScan, scan_segment
 
@@ -25,7 +25,7 @@ def test_every_batch_whatever_the_window(window: int, monkeypatch: pytest.Monkey
     for path in golden_files(".log", "clean"):
         raw = path.read_bytes()
         scan = _scan(raw, int(path.stem))
-        assert list(scan) == list(walk(raw))
+        assert list(scan) == list(iter_batches(raw))
         scan.require_whole()
         assert scan.good_bytes == len(raw)
         scan = _scan(raw, int(path.stem))
@@ -89,7 +89,7 @@ def test_damaged_tails_end_where_kafka_cuts_them(name: str, good: int, reason: s
 def _renumbered(*bases: int) -> Iterator[bytes]:
     for base in bases:
         raw = bytearray(encode_batch([Record(0, 0), Record(1, 0)]))
-        patch(raw, 0, base, 0)
+        assign_offset_and_epoch(raw, 0, base, 0)
         yield bytes(raw)
 
 

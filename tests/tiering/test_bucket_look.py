@@ -8,9 +8,11 @@ from pathlib import Path
 import pytest
 
 from kit.tierer_bench import Bench, drive, who
-from tierd.remote.facts import BucketFacts, Rule
+from tierd.remote.facts import BucketConfig, LifecycleRule
 
-RULE = Rule(name="tidy", prefix="", tagged=False, expires=True, moves_to=(), old_versions_go=False, aborts_uploads=True)
+RULE = LifecycleRule(
+    name="tidy", prefix="", tagged=False, expires=True, moves_to=(), old_versions_go=False, aborts_uploads=True
+)
 HARMLESS = replace(RULE, expires=False)
 
 
@@ -18,10 +20,10 @@ def test_a_rule_that_comes_later_is_warned_of(tmp_path: Path, caplog: pytest.Log
     async def work(bench: Bench) -> None:
         rules, looks, loop, again = [HARMLESS], [], asyncio.get_running_loop(), asyncio.Event()
 
-        def facts() -> BucketFacts:
+        def facts() -> BucketConfig:
             looks.append(len(looks))
             loop.call_soon_threadsafe(again.set)
-            return BucketFacts(versioning="", lock="", rules=tuple(rules))
+            return BucketConfig(versioning="", lock="", rules=tuple(rules))
 
         async def warned() -> bool:
             """What status says once a look that begins now is over."""
@@ -33,7 +35,7 @@ def test_a_rule_that_comes_later_is_warned_of(tmp_path: Path, caplog: pytest.Log
 
         bench.store.facts = facts  # type: ignore[attr-defined]  # as a bucket of S3 has them
         await bench.open(who())
-        bench.tierer.state.options = replace(bench.options, settings_look_ms=100)
+        bench.tierer.context.options = replace(bench.options, bucket_config_poll_ms=100)
         bench.tierer.schedule()
         assert not await warned()
         rules[:] = [RULE]

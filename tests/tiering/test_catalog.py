@@ -12,7 +12,7 @@ from tierd.remote.indexes import IndexLayout
 from tierd.remote.manifest import EpochStart
 from tierd.remote.ranges import ByteRange
 from tierd.tiering.catalog import Catalog
-from tierd.tiering.lifecycle import CopyState, IllegalTransition, may_become
+from tierd.tiering.lifecycle import CopyState, IllegalTransition, is_valid_transition
 from tierd.tiering.options import TopicState
 from tierd.tiering.rows import CatalogSegment
 from tierd.tiering.segments import RemoteSegment
@@ -63,7 +63,7 @@ def catalog(tmp_path: Path):
 
 
 def test_the_table_of_states_is_kafkas() -> None:
-    allowed = {(old, new) for old in CopyState for new in CopyState if may_become(old, new)}
+    allowed = {(old, new) for old in CopyState for new in CopyState if is_valid_transition(old, new)}
     assert allowed - {(state, state) for state in CopyState} == {
         (CopyState.COPY_STARTED, CopyState.COPY_FINISHED),
         (CopyState.COPY_STARTED, CopyState.DELETE_STARTED),
@@ -75,13 +75,13 @@ def test_the_table_of_states_is_kafkas() -> None:
 def test_a_row_comes_back_as_it_went_in(tmp_path: Path) -> None:
     with_all = replace(segment(0), released_ms=None, due_ms=None)
     catalog = Catalog.open(tmp_path / "c")
-    catalog.started(with_all)
+    catalog.mark_copy_started(with_all)
     catalog.close()
     again = Catalog.open(tmp_path / "c")
     assert again.segments(PART) == [with_all]
     assert again.in_state(CopyState.COPY_STARTED) == [with_all]
     assert again.remote_partition(PART).copied_to is None
-    again.finished(with_all)
+    again.mark_copy_finished(with_all)
     remote = again.remote_partition(PART)
     assert (remote.start, remote.copied_to, remote.size_bytes, remote.leader_epoch) == (0, 10, 100, 1)
     assert again.dirty_heads() == [PART]
@@ -90,8 +90,8 @@ def test_a_row_comes_back_as_it_went_in(tmp_path: Path) -> None:
 
 def test_only_finished_segments_are_found(catalog: Catalog) -> None:
     for base in (0, 10, 30):
-        catalog.finished(segment(base))
-    catalog.started(segment(40))
+        catalog.mark_copy_finished(segment(base))
+    catalog.mark_copy_started(segment(40))
     assert [catalog.covering(PART, at) is not None for at in (0, 9, 10, 25, 39, 40)] == [
         True,
         True,
@@ -106,12 +106,12 @@ def test_only_finished_segments_are_found(catalog: Catalog) -> None:
     assert catalog.next_after(PART, 31) is None
     assert [one.base for one in catalog.in_range(PART, 9, 31)] == [0, 10, 30]
     assert [one.base for one in catalog.in_range(PART, 10, 30)] == [10]
-    catalog.deleting(replace(segment(0), state=CopyState.COPY_FINISHED))
+    catalog.mark_delete_started(replace(segment(0), state=CopyState.COPY_FINISHED))
     assert catalog.covering(PART, 0) is None
 
 
 def test_the_newer_of_two_that_overlap_is_preferred(catalog: Catalog) -> None:
-    catalog.finished(segment(0, 30), segment(20, 40))
+    catalog.mark_copy_finished(segment(0, 30), segment(20, 40))
     found = catalog.covering(PART, 25)
     assert found is not None
     assert found.base == 20
@@ -119,27 +119,27 @@ def test_the_newer_of_two_that_overlap_is_preferred(catalog: Catalog) -> None:
 
 def test_illegal_steps_change_nothing(catalog: Catalog) -> None:
     row = segment(0)
-    catalog.finished(row)
-    catalog.deleting(row)
+    catalog.mark_copy_finished(row)
+    catalog.mark_delete_started(row)
     with pytest.raises(IllegalTransition, match="from DELETE_STARTED to COPY_FINISHED"):
-        catalog.finished(row)
+        catalog.mark_copy_finished(row)
     assert [one.state for one in catalog.segments(PART)] == [CopyState.DELETE_STARTED]
-    catalog.deleted(row)
-    catalog.deleted(row)
+    catalog.mark_delete_finished(row)
+    catalog.mark_delete_finished(row)
     assert catalog.segments(PART) == []
     assert catalog.remote_partition(PART).copied_to == 10  # stays when every segment is gone
 
 
 def test_released_segments_count_as_going(catalog: Catalog) -> None:
     for base in (0, 10, 20):
-        catalog.finished(segment(base))
+        catalog.mark_copy_finished(segment(base))
     assert catalog.set_log_start(PART, 15)
     assert not catalog.set_log_start(PART, 12)
     assert catalog.release(PART, 15, now_ms=1000) == 1
     assert catalog.release(PART, 15, now_ms=2000) == 0
     remote = catalog.remote_partition(PART)
     assert (remote.start, remote.size_bytes, remote.deleting_bytes, remote.log_start) == (10, 200, 100, 15)
-    assert catalog.releases() == [PART]
+    assert catalog.released_partitions() == [PART]
     assert catalog.released_before(PART, 999) == []
     assert [one.remote.base for one in catalog.released_before(PART, 1000)] == [0]
 
@@ -148,15 +148,15 @@ def test_topics_are_written_once_and_stay_deleted(catalog: Catalog) -> None:
     alive = TopicState(topic="t", topic_id=PART.topic_id, partitions=1, config={"a": "b"}, created_ms=1)
     assert catalog.set_topic(alive)
     assert catalog.topics(dirty=True) == [alive]
-    catalog.topic_written(alive)
+    catalog.mark_topic_clean(alive)
     assert not catalog.set_topic(alive)
     deleted = replace(alive, deleted_ms=5)
     assert catalog.set_topic(deleted)
     assert catalog.set_topic(alive)  # the tombstone is still to be written
     assert catalog.topics(dirty=True) == [deleted]
-    catalog.topic_written(alive)
-    assert catalog.is_dirty(PART.topic_id)
-    catalog.topic_written(deleted)
+    catalog.mark_topic_clean(alive)
+    assert catalog.is_topic_dirty(PART.topic_id)
+    catalog.mark_topic_clean(deleted)
     assert not catalog.set_topic(alive)
     assert catalog.topics() == [deleted]
 

@@ -14,7 +14,7 @@ from kit.folder_tier import FolderTier
 from kit.golden import golden
 from kit.tierer_bench import KEYS, Bench, copied, who
 from tierd.base.errors import DiskFull, RemoteUnavailable, StartRefused
-from tierd.config.model import Remote
+from tierd.config.model import RemoteSettings
 from tierd.config.topic import DAY_MS
 from tierd.remote.archive_id import read_archive
 from tierd.remote.errors import WrongBucket
@@ -23,7 +23,7 @@ from tierd.remote.heads import read_head
 from tierd.remote.keys import Keys
 from tierd.remote.memory import MemoryStore
 from tierd.remote.open import Bucket
-from tierd.remote.owner import newest_claim
+from tierd.remote.owner import read_newest_claim
 from tierd.remote.view import ClaimState
 from tierd.storage.disk import PosixDisk
 from tierd.storage.epochs import parse_epochs
@@ -32,7 +32,7 @@ from tierd.tiering.catalog import Catalog
 from tierd.tiering.lifecycle import CopyState
 from tierd.tiering.options import OpenRequest, TiererOptions
 from tierd.tiering.ownership import COMMIT_WITHIN_MS
-from tierd.tiering.tierer import Tierer
+from tierd.tiering.tierer import OwnTierer
 from tierd.tiering.verbs import Outcome
 
 
@@ -43,7 +43,7 @@ def test_epochs_rise_and_first_appends_are_claimed(tmp_path: Path) -> None:
         first = Bench(tmp_path, store, clock)
         view = first.adopt("codec-none-0")
         assert (await first.open(who())).claim.epoch == 5
-        claim = newest_claim(store, KEYS)
+        claim = read_newest_claim(store, KEYS)
         assert claim is not None
         assert claim.first_append(view.id) == view.log_end
         await first.copy()
@@ -53,7 +53,7 @@ def test_epochs_rise_and_first_appends_are_claimed(tmp_path: Path) -> None:
         again.local.views[view.id] = replace(view, closed=(), log_end=0, local_start=0)  # the disk fell behind
         report = await again.open(who(), local_epoch=-1)
         assert (report.claim.state, report.claim.epoch) == (ClaimState.HELD, 6)
-        claim = newest_claim(store, KEYS)
+        claim = read_newest_claim(store, KEYS)
         assert claim is not None
         assert claim.first_append(view.id) == view.active_base
         await again.close()
@@ -174,8 +174,8 @@ def test_a_bucket_that_aivens_plugin_wrote_is_taken_in(tmp_path: Path) -> None:
         shutil.copytree(source, tmp_path / "bucket")
         store = FileStore(tmp_path / "bucket", disk=PosixDisk(), clock=clock)
         catalog = Catalog.open(tmp_path / "catalog.sqlite")
-        options = TiererOptions(remote=Remote(url=f"file:{tmp_path}/bucket"), state_dir=tmp_path)
-        tierer = Tierer(options, clock, Bucket(store, Keys(), "file:bucket"), catalog, FolderTier())
+        options = TiererOptions(remote=RemoteSettings(url=f"file:{tmp_path}/bucket"), state_dir=tmp_path)
+        tierer = OwnTierer(options, clock, Bucket(store, Keys(), "file:bucket"), catalog, FolderTier())
         request = OpenRequest(views=(), topics=(), local_epoch=-1, identity=who(), recover=False, claimed=None)
         with pytest.raises(StartRefused, match="holds an archive"):
             await tierer.open(request)
@@ -219,12 +219,12 @@ def test_a_segment_that_was_on_its_way_when_another_run_claimed_is_not_committed
         await asyncio.wait_for(begun.wait(), 60)
         await new.open(who("elsewhere"), recover=True)
         claimed.set()
-        await old.local.until(lambda: old.tierer.state.claim.state is ClaimState.LOST)
+        await old.local.until(lambda: old.tierer.context.claim.state is ClaimState.LOST)
         assert not [key for key in old.objects() if key.endswith("manifest")]
         (given_up,) = old.catalog.in_state(CopyState.DELETE_STARTED)
         assert old.objects() == {given_up.remote.log_key, given_up.remote.indexes_key}, "named, and left"
         clock.advance(2 * DAY_MS)
-        await old.tierer.retention.deleting.tick()
+        await old.tierer.retention.deleter.tick()
         assert old.objects(), "the loser touches nothing any more"
         await old.close()
         await new.close()
@@ -239,11 +239,11 @@ def test_an_owner_that_writes_nothing_learns_of_a_take_over(tmp_path: Path) -> N
         store = MemoryStore(clock)
         old, new = Bench(tmp_path, store, clock), Bench(tmp_path / "other", store, clock)
         old.options = replace(old.options, owner_interval_ms=50)
-        old.tierer.state.options = old.options
+        old.tierer.context.options = old.options
         await old.open(who())
         old.tierer.schedule()
         await new.open(who("elsewhere"), recover=True)
-        await old.local.until(lambda: old.tierer.state.claim.state is ClaimState.LOST)
+        await old.local.until(lambda: old.tierer.context.claim.state is ClaimState.LOST)
         await old.close()
         await new.close()
 
@@ -277,7 +277,7 @@ def test_a_bucket_that_answers_while_the_disk_is_full_is_claimed_once_there_is_r
 
         monkeypatch.setattr(bench.catalog, step, full)
         store.before = lambda operation, key: None
-        await bench.local.until(lambda: bench.tierer.state.held)
+        await bench.local.until(lambda: bench.tierer.context.held)
         assert (await bench.copy()).segments == len(view.closed)
         await bench.close()
 

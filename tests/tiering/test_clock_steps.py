@@ -11,7 +11,7 @@ from tierd.config.topic import DAY_MS
 from tierd.remote.errors import RequestRefused
 from tierd.tiering.clockguard import ClockGuard
 from tierd.tiering.failure_tracker import FailureTracker
-from tierd.tiering.jobs import Jobs
+from tierd.tiering.jobs import PeriodicJobs
 
 LIMIT_MS = 300_000
 
@@ -38,13 +38,13 @@ def test_jobs_keep_their_intervals_across_a_step(monkeypatch, step_ms):
         async def daily():
             runs.put_nowait("daily")
 
-        jobs = Jobs(lambda: False, None, FailureTracker())
-        jobs.begin((frequent, 50), (daily, DAY_MS))
+        jobs = PeriodicJobs(lambda: False, None, FailureTracker())
+        jobs.start((frequent, 50), (daily, DAY_MS))
         await runs.get()
         step_wall_clock(monkeypatch, step_ms)
         async with asyncio.timeout(30):
             assert [await runs.get() for _ in range(5)] == ["frequent"] * 5
-        jobs.end()
+        jobs.stop()
 
     asyncio.run(work())
 
@@ -57,11 +57,11 @@ def test_bucket_error_in_a_job_is_reported_and_not_fatal():
             runs.put_nowait(None)
             raise RequestRefused("key", "MissingContentMD5", "refused")
 
-        jobs = Jobs(lambda: False, fatal.append, failures)
-        jobs.begin((job, 10))
+        jobs = PeriodicJobs(lambda: False, fatal.append, failures)
+        jobs.start((job, 10))
         await runs.get()
         await runs.get()
-        jobs.end()
+        jobs.stop()
         assert fatal == []
         assert [one.error for one in failures.current()] == ["key: MissingContentMD5: refused"]
 
@@ -72,17 +72,17 @@ def test_deletes_resume_when_the_server_confirms_the_new_time():
     clock = FakeClock()
     server_ms = clock.now_ms() + DAY_MS
     guard = ClockGuard(clock, LIMIT_MS, server_has_clock=True)
-    assert guard.trouble(server_ms) is not None
+    assert guard.blocking_reason(server_ms) is not None
     clock.step_wall(DAY_MS)
-    assert guard.trouble(server_ms) is None
+    assert guard.blocking_reason(server_ms) is None
     clock.step_wall(DAY_MS)
-    assert guard.trouble(server_ms) is not None
+    assert guard.blocking_reason(server_ms) is not None
 
 
 def test_directory_bucket_cannot_confirm_a_jump():
     clock = FakeClock()
     guard = ClockGuard(clock, LIMIT_MS)
     clock.step_wall(DAY_MS)
-    assert "jumped" in guard.trouble(clock.now_ms())
+    assert "jumped" in guard.blocking_reason(clock.now_ms())
     clock.step_wall(-DAY_MS)
-    assert guard.trouble(clock.now_ms()) is None
+    assert guard.blocking_reason(clock.now_ms()) is None

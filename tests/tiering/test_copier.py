@@ -24,21 +24,21 @@ from tierd.remote.manifest import parse_manifest
 from tierd.remote.memory import MemoryStore
 from tierd.remote.open import Bucket
 from tierd.storage import names
-from tierd.storage.batch import walk
+from tierd.storage.batch import iter_batches
 from tierd.storage.records import iter_records
 from tierd.storage.snapshot import parse_snapshot
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering import deletion, sidecars
 from tierd.tiering.buffers import PartBuffers
 from tierd.tiering.catalog import Catalog
-from tierd.tiering.copier import Abandoned, Copier, CopierParts, Ownership
+from tierd.tiering.copier import SegmentUploader, UploadCancelled, UploadResources, WriterIdentity
 from tierd.tiering.lifecycle import CopyState
-from tierd.tiering.opening import settle
-from tierd.tiering.refusals import Refusals
+from tierd.tiering.opening import resolve_interrupted_upload as settle
+from tierd.tiering.refusals import RefusedDeletes
 from tierd.tiering.snapshots import snapshot_at
 
 SETTINGS = TopicSettings(index_interval_bytes=512)
-OWNER = Ownership(epoch=5, incarnation=Uuid(b"i" * 16))
+OWNER = WriterIdentity(epoch=5, incarnation=Uuid(b"i" * 16))
 
 
 class Bench:
@@ -50,7 +50,7 @@ class Bench:
         self.catalog = Catalog.open(root / "catalog.sqlite")
         self.uploads = ThreadPoolExecutor(2)
         self.bucket = Bucket(self.store, Keys("p/"), "memory:")
-        self.parts = CopierParts(
+        self.parts = UploadResources(
             store=self.store,
             keys=self.bucket.keys,
             catalog=self.catalog,
@@ -62,8 +62,10 @@ class Bench:
             abandon_ms=100_000,
         )
 
-    def copier(self, view: PartitionView, segment: SegmentView, stopping: Callable[[], bool] = lambda: False) -> Copier:
-        return Copier(self.parts, OWNER, view, segment, stopping=stopping)
+    def copier(
+        self, view: PartitionView, segment: SegmentView, stopping: Callable[[], bool] = lambda: False
+    ) -> SegmentUploader:
+        return SegmentUploader(self.parts, OWNER, view, segment, stopping=stopping)
 
     def objects(self) -> set[str]:
         return {info.key for info in self.store.list("")}
@@ -146,7 +148,7 @@ def test_the_first_record_with_the_largest_timestamp(bench: Bench) -> None:
     raw = (view.directory / names.log_file(0)).read_bytes()
     records = [
         record
-        for position, header in walk(raw)
+        for position, header in iter_batches(raw)
         for record in iter_records(raw[position : position + header.size_bytes], header)
     ]
     largest = max(records, key=lambda one: (one.timestamp_ms, -one.offset))
@@ -162,7 +164,7 @@ def test_missing_indexes_are_made_as_kafka_makes_them(tmp_path: Path, name: str)
     topics = json.loads((golden("kafka") / "topics.json").read_text())
     for segment in source.closed:
         interval = topics.get(name[:-2], {}).get("index.interval.bytes", 512)
-        offsets, times = sidecars.rebuild(source.directory, segment, interval)
+        offsets, times = sidecars.rebuild_indexes(source.directory, segment, interval)
         assert offsets == (source.directory / names.index_file(segment.base)).read_bytes()
         assert times == (source.directory / names.time_index_file(segment.base)).read_bytes()
 
@@ -252,9 +254,13 @@ def test_a_rotten_segment_is_never_committed(tmp_path: Path, part_bytes: int) ->
     rows = bench.catalog.in_state(CopyState.DELETE_STARTED)
     assert len(rows) == len(damages)
     now_ms = bench.clock.now_ms()
-    assert deletion.due(bench.catalog, now_ms) == []  # a PUT of theirs may still land
+    assert deletion.due_deletes(bench.catalog, now_ms) == []  # a PUT of theirs may still land
     deletion.delete_segments(
-        bench.bucket, bench.catalog, Refusals(bench.catalog), deletion.due(bench.catalog, now_ms + 1000), now_ms=now_ms
+        bench.bucket,
+        bench.catalog,
+        RefusedDeletes(bench.catalog),
+        deletion.due_deletes(bench.catalog, now_ms + 1000),
+        now_ms=now_ms,
     )
     assert bench.objects() == set()
     assert list(bench.store.list_uploads("")) == []
@@ -265,7 +271,7 @@ def test_a_rotten_segment_is_never_committed(tmp_path: Path, part_bytes: int) ->
 def test_a_copy_given_up_says_so_and_leaves_a_row(small_parts: Bench) -> None:
     view = view_of(golden("kafka") / "clean" / "codec-none-0", SETTINGS)
     asked = itertools.count()
-    with pytest.raises(Abandoned):
+    with pytest.raises(UploadCancelled):
         small_parts.copier(view, view.closed[0], stopping=lambda: next(asked) == 2).run()
     assert [row.state for row in small_parts.catalog.segments(view.id)] == [CopyState.DELETE_STARTED]
     assert small_parts.objects() == set()
@@ -339,8 +345,8 @@ def test_a_failure_at_any_request_leaves_nothing_unnamed(tmp_path: Path, part_by
             assert bench.catalog.in_state(CopyState.COPY_STARTED) == []
             if bench.catalog.remote_partition(view.id).copied_to is None:
                 bench.copier(view, segment).run()
-            rows = deletion.due(bench.catalog, bench.clock.now_ms() + 1000)
-            deletion.delete_segments(bench.bucket, bench.catalog, Refusals(bench.catalog), rows, now_ms=0)
+            rows = deletion.due_deletes(bench.catalog, bench.clock.now_ms() + 1000)
+            deletion.delete_segments(bench.bucket, bench.catalog, RefusedDeletes(bench.catalog), rows, now_ms=0)
         setattr(bench.store, when, lambda operation, key: None)
         finished = bench.catalog.segments(view.id)
         assert [row.state for row in finished] == [CopyState.COPY_FINISHED]

@@ -12,8 +12,14 @@ from tierd.config.topic import TopicSettings
 from tierd.remote.manifest import EpochStart
 from tierd.remote.owner import TopicStart
 from tierd.tiering.catalog import Catalog
-from tierd.tiering.divergence import add_unclaimed, differs_at, forget_unclaimed, outside, unclaimed_firsts
-from tierd.tiering.runs import Run, note_run, remember_unclaimed
+from tierd.tiering.divergence import (
+    add_unclaimed,
+    find_diverged,
+    first_divergent_offset,
+    forget_unclaimed,
+    unclaimed_first_appends,
+)
+from tierd.tiering.runs import Run, remember_unclaimed, save_run
 from tierd.tiering.segments import RemoteSegment
 
 PART = PartitionId(Uuid(b"t" * 16), 0)
@@ -42,11 +48,11 @@ BUCKET = (segment(0, 100, (1, 0)), segment(100, 200, (1, 100), (3, 150)))
     ],
 )
 def test_the_first_offset_in_two_epochs(local: tuple[tuple[int, int], ...], stop: int, where: int | None) -> None:
-    assert differs_at([EpochStart(*one) for one in local], BUCKET, stop) == where
+    assert first_divergent_offset([EpochStart(*one) for one in local], BUCKET, stop) == where
 
 
 def test_a_segment_whose_epochs_nobody_kept_fits() -> None:
-    assert differs_at([EpochStart(9, 0)], [segment(0, 100)], 100) is None
+    assert first_divergent_offset([EpochStart(9, 0)], [segment(0, 100)], 100) is None
 
 
 def test_the_earliest_of_several_unclaimed_runs_counts_until_one_has_the_bucket(tmp_path: Path) -> None:
@@ -54,9 +60,9 @@ def test_the_earliest_of_several_unclaimed_runs_counts_until_one_has_the_bucket(
     other = PartitionId(PART.topic_id, 1)
     add_unclaimed(catalog, {PART: 50, other: 7})
     add_unclaimed(catalog, {PART: 80})
-    assert unclaimed_firsts(catalog) == {PART: 50, other: 7}
+    assert unclaimed_first_appends(catalog) == {PART: 50, other: 7}
     forget_unclaimed(catalog)
-    assert unclaimed_firsts(catalog) == {}
+    assert unclaimed_first_appends(catalog) == {}
     catalog.close()
 
 
@@ -65,22 +71,22 @@ def test_an_unclaimed_run_may_have_written_all_of_a_partition_that_was_empty(tmp
     catalog = Catalog.open(tmp_path / "catalog.sqlite")
     empty, full = PART, PartitionId(PART.topic_id, 1)
     for part in (empty, full):
-        catalog.know(part, "t")
+        catalog.ensure_partition(part, "t")
     start = TopicStart(topic="t", topic_id=PART.topic_id, first_append={1: 7})
-    note_run(catalog, Run(epoch=6, incarnation=Uuid(b"a" * 16), topics=(start,)))
+    save_run(catalog, Run(epoch=6, incarnation=Uuid(b"a" * 16), topics=(start,)))
     remember_unclaimed(catalog, Uuid(b"b" * 16))
-    assert unclaimed_firsts(catalog) == {empty: 0, full: 7}
+    assert unclaimed_first_appends(catalog) == {empty: 0, full: 7}
     catalog.close()
 
 
 def test_what_an_unclaimed_run_wrote_below_the_copied_end_is_outside(tmp_path: Path) -> None:
     view = view_of(golden("kafka") / "clean" / "codec-none-0", TopicSettings())
     catalog = Catalog.open(tmp_path / "catalog.sqlite")
-    assert outside(catalog, [view]) == {}
-    catalog.know(view.id, view.name.topic)
+    assert find_diverged(catalog, [view]) == {}
+    catalog.ensure_partition(view.id, view.name.topic)
     catalog.set_copied_to(view.id, view.log_end)
     add_unclaimed(catalog, {view.id: view.log_end})
-    assert outside(catalog, [view]) == {}, "it wrote nothing"
+    assert find_diverged(catalog, [view]) == {}, "it wrote nothing"
     add_unclaimed(catalog, {view.id: view.log_end - 5})
-    assert outside(catalog, [view]) == {view.id: view.log_end - 5}
+    assert find_diverged(catalog, [view]) == {view.id: view.log_end - 5}
     catalog.close()

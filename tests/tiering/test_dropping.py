@@ -15,13 +15,13 @@ from tierd.remote.keys import ObjectKind
 from tierd.storage.disk import PosixDisk
 from tierd.storage.errors import StorageFailed
 from tierd.storage.view import PartitionView, SegmentView
-from tierd.tiering.dropped import DroppedOffsets, still_missing
-from tierd.tiering.dropping import WHO, Dropping, note, oldest
+from tierd.tiering.dropped import DroppedOffsets, subtract_committed
+from tierd.tiering.dropping import DROP_SETTING, EmergencyDropper, describe_dropped, select_oldest
 from tierd.tiering.lifecycle import CopyState
 from tierd.tiering.pausing import Pause
 from tierd.tiering.reader import RemoteReader
-from tierd.tiering.status import sentences
-from tierd.tiering.verb_answers import reasons
+from tierd.tiering.status import status_notes
+from tierd.tiering.verb_answers import explain_partition
 from tierd.tiering.verify.verdicts import Verdict
 from tiering.test_gaps import not_ok
 
@@ -36,33 +36,33 @@ def segment(base: int, append_ms: int, size_bytes: int = 100) -> SegmentView:
 
 def test_the_oldest_go_first_and_no_more_than_needed() -> None:
     logs = {A: [segment(0, 5), segment(10, 7), segment(20, 9)], B: [segment(50, 6), segment(60, 8)]}
-    assert oldest(logs, 0) == {}
-    assert oldest(logs, 1) == {A: 10}
-    assert oldest(logs, 101) == {A: 10, B: 60}
-    assert oldest(logs, 300) == {A: 20, B: 60}
-    assert oldest(logs, 10_000) == {A: 30, B: 70}, "all there is when that is not enough"
+    assert select_oldest(logs, 0) == {}
+    assert select_oldest(logs, 1) == {A: 10}
+    assert select_oldest(logs, 101) == {A: 10, B: 60}
+    assert select_oldest(logs, 300) == {A: 20, B: 60}
+    assert select_oldest(logs, 10_000) == {A: 30, B: 70}, "all there is when that is not enough"
 
 
 def test_none_goes_before_those_below_it() -> None:
-    assert oldest({A: [segment(0, 9), segment(10, 1)], B: [segment(0, 5)]}, 1) == {B: 10}
+    assert select_oldest({A: [segment(0, 9), segment(10, 1)], B: [segment(0, 5)]}, 1) == {B: 10}
 
 
 def test_what_is_dropped_in_a_row_is_one_gap() -> None:
     dropped = DroppedOffsets(None)
     for start, stop in ((5, 10), (10, 20), (30, 40)):
-        dropped.now(dropped.with_one(A, Gap(start=start, stop=stop, reason=f"to {stop}")))
+        dropped.load(dropped.json_with(A, Gap(start=start, stop=stop, reason=f"to {stop}")))
     assert [(one.start, one.stop, one.reason) for one in dropped.of(A)] == [(5, 20, "to 20"), (30, 40, "to 40")]
-    dropped.now(dropped.without(B))
+    dropped.load(dropped.json_without(B))
     assert len(dropped.of(A)) == 2
-    dropped.now(dropped.without(A))
+    dropped.load(dropped.json_without(A))
     assert dropped.of(A) == ()
 
 
 def test_what_is_there_after_all_is_no_gap() -> None:
     gaps = [Gap(start=0, stop=30, reason="r"), Gap(start=40, stop=50, reason="s")]
-    found = still_missing(gaps, [(10, 20), (40, 50)])
+    found = subtract_committed(gaps, [(10, 20), (40, 50)])
     assert [(one.start, one.stop, one.reason) for one in found] == [(0, 10, "r"), (20, 30, "r")]
-    assert still_missing(gaps, []) == tuple(gaps)
+    assert subtract_committed(gaps, []) == tuple(gaps)
 
 
 @dataclass
@@ -92,7 +92,7 @@ def in_an_outage(tmp_path: Path, work: Work, after: Callable[[str, str], None] |
         first = view.closed[0].next_base
         bench.local.views[view.id] = replace(view, recovery_point=first)
         disk = Told(free=10**9)
-        bench.tierer.dropping = at(bench, disk)
+        bench.tierer.dropper = at(bench, disk)
         await bench.open(who())
         await bench.local.until(
             lambda: (row := bench.local.remotes.get(view.id)) is not None and row.copied_to == first
@@ -103,7 +103,7 @@ def in_an_outage(tmp_path: Path, work: Work, after: Callable[[str, str], None] |
         else:
             bench.store.after = after
         bench.local.set(view.id, recovery_point=view.active_base)
-        while bench.tierer.copying.error(view.id) is None:
+        while bench.tierer.scheduler.error(view.id) is None:
             await asyncio.sleep(0)
         bench.store.before = _away
         await work(bench, bench.local.views[view.id], disk)
@@ -111,8 +111,8 @@ def in_an_outage(tmp_path: Path, work: Work, after: Callable[[str, str], None] |
     drive(tmp_path, run)
 
 
-def at(bench: Bench, disk: Told) -> Dropping:
-    dropping = Dropping(bench.tierer.state, bench.tierer.copying, bench.tierer.retention, disk)
+def at(bench: Bench, disk: Told) -> EmergencyDropper:
+    dropping = EmergencyDropper(bench.tierer.context, bench.tierer.scheduler, bench.tierer.retention, disk)
     dropping.limit_bytes = LIMIT
     return dropping
 
@@ -120,7 +120,7 @@ def at(bench: Bench, disk: Told) -> Dropping:
 async def drop(bench: Bench, part: PartitionId) -> tuple[int, int]:
     """Look until something is dropped: a try of a copy may be under way."""
     while not bench.catalog.dropped.of(part):
-        await bench.tierer.dropping.tick()
+        await bench.tierer.dropper.tick()
         await asyncio.sleep(0)
     (gap,) = bench.catalog.dropped.of(part)
     return gap.start, gap.stop
@@ -138,7 +138,7 @@ def gaps_in_the_bucket(bench: Bench, view: PartitionView) -> list[tuple[int, int
 
 def test_nothing_goes_while_there_is_room_or_nobody_asks(tmp_path: Path) -> None:
     async def work(bench: Bench, view: PartitionView, disk: Told) -> None:
-        dropping = bench.tierer.dropping
+        dropping = bench.tierer.dropper
         for free, limit in ((LIMIT, LIMIT), (0, None)):
             disk.free, dropping.limit_bytes = free, limit
             await dropping.tick()
@@ -154,7 +154,7 @@ def test_what_the_bucket_has_goes_first_also_while_it_is_silent(tmp_path: Path) 
     async def work(bench: Bench, view: PartitionView, disk: Told) -> None:
         disk.free = LIMIT - 1
         for _ in range(3):  # its files stay for a minute: that they go is known
-            await bench.tierer.dropping.tick()
+            await bench.tierer.dropper.tick()
         assert bench.local.views[view.id].local_start == view.closed[0].next_base
         assert bench.catalog.dropped.of(view.id) == ()
 
@@ -166,7 +166,7 @@ def test_a_pause_keeps_what_it_keeps_from_being_copied(tmp_path: Path) -> None:
         await bench.tierer.pause(Pause(since_ms=0, why="w"), dry=False)
         disk.free = 0
         for _ in range(3):
-            await bench.tierer.dropping.tick()
+            await bench.tierer.dropper.tick()
         assert bench.catalog.dropped.of(view.id) == ()
 
     in_an_outage(tmp_path, work)
@@ -178,25 +178,28 @@ def test_a_gap_with_its_cause_and_everybody_goes_on_behind_it(tmp_path: Path) ->
         second = view.closed[1]
         assert await drop(bench, view.id) == (second.base, second.next_base)
         assert bench.local.views[view.id].local_start == second.next_base
-        (row,) = await bench.tierer.gaps.known()
-        assert (row.start, row.stop, row.accepted, row.who) == (second.base, second.next_base, True, WHO)
+        (row,) = await bench.tierer.gaps.list_gaps()
+        assert (row.start, row.stop, row.accepted, row.who) == (second.base, second.next_base, True, DROP_SETTING)
         assert "S3 503" in row.why
         span = f"offsets {second.base} to {second.next_base - 1} were dropped"
         assert any(
-            span in said for said in sentences(bench.tierer.state, bench.tierer.copying, bench.tierer.room, None)
+            span in said
+            for said in status_notes(bench.tierer.context, bench.tierer.scheduler, bench.tierer.disk_space, None)
         )
-        copy, _, _ = reasons(bench.tierer, view.id)
+        copy, _, _ = explain_partition(bench.tierer, view.id)
         assert copy is not None
         assert span in copy.detail
 
         back(bench)
         await bench.copy()
         await bench.tierer.publish_head(view.id)
-        assert gaps_in_the_bucket(bench, view) == [(second.base, second.next_base, WHO)]
+        assert gaps_in_the_bucket(bench, view) == [(second.base, second.next_base, DROP_SETTING)]
         assert not_ok(bench) == [(Verdict.WARNING, second.base, second.next_base)]
         bases = [one.remote.base for one in bench.catalog.segments(view.id, CopyState.COPY_FINISHED)]
         assert bases == [one.base for one in view.closed if one != second]
-        reader = RemoteReader(bench.store, bench.catalog, tmp_path / "cache", bench.clock, passes=bench.catalog.passes)
+        reader = RemoteReader(
+            bench.store, bench.catalog, tmp_path / "cache", bench.clock, passes=bench.catalog.is_known_gap
+        )
         try:
             found = await reader.read(view.id, second.base, max_bytes=1000, stop=1 << 60, committed=False)
             assert found.stop is not None
@@ -214,7 +217,7 @@ def test_a_longer_outage_makes_the_gap_longer(tmp_path: Path) -> None:
         start, stop = await drop(bench, view.id)
         bench.clock.advance(120_000)  # the files are gone by now, and the disk is as full as before
         while bench.catalog.dropped.of(view.id)[0].stop == stop:
-            await bench.tierer.dropping.tick()
+            await bench.tierer.dropper.tick()
             await asyncio.sleep(0)
         back(bench)
         await bench.tierer.publish_head(view.id)
@@ -256,14 +259,14 @@ def test_a_power_cut_loses_no_more_and_leaves_no_hole_that_nobody_knows(tmp_path
         back(bench)
         again = Bench(tmp_path, bench.store, bench.clock)
         again.local.views[view.id] = now
-        again.tierer.dropping = at(again, Told(free=10**9))
+        again.tierer.dropper = at(again, Told(free=10**9))
         try:
             await again.open(who())
-            await again.tierer.dropping.tick()
+            await again.tierer.dropper.tick()
             assert again.local.views[view.id].local_start == (second.next_base if noted else second.base)
             await again.copy()
             await again.tierer.publish_head(view.id)
-            assert gaps_in_the_bucket(again, view) == ([(second.base, second.next_base, WHO)] if noted else [])
+            assert gaps_in_the_bucket(again, view) == ([(second.base, second.next_base, DROP_SETTING)] if noted else [])
             assert not_ok(again) == ([(Verdict.WARNING, second.base, second.next_base)] if noted else [])
             there = [one.remote.base for one in again.catalog.segments(view.id, CopyState.COPY_FINISHED)]
             assert there == [one.base for one in view.closed if one != second or not noted]
@@ -295,11 +298,11 @@ def test_it_is_known_until_the_partition_goes(tmp_path: Path) -> None:
     async def work(bench: Bench, view: PartitionView, disk: Told) -> None:
         disk.free = 0
         start, stop = await drop(bench, view.id)
-        assert bench.catalog.passes(view.id, start, stop)
-        assert not bench.catalog.passes(view.id, start - 1, stop)
+        assert bench.catalog.is_known_gap(view.id, start, stop)
+        assert not bench.catalog.is_known_gap(view.id, start - 1, stop)
         bench.local.set(view.id, log_start=stop)
-        assert note(bench.tierer.state, view.id) is None, "nobody can ask for them any more"
+        assert describe_dropped(bench.tierer.context, view.id) is None, "nobody can ask for them any more"
         bench.catalog.drop_partition(view.id)
-        assert not bench.catalog.passes(view.id, start, stop)
+        assert not bench.catalog.is_known_gap(view.id, start, stop)
 
     in_an_outage(tmp_path, work)

@@ -13,12 +13,12 @@ from tierd.remote.crc import crc32c
 from tierd.remote.errors import PreconditionFailed
 from tierd.remote.open import Bucket
 from tierd.remote.readonly import ReadOnlyStore
-from tierd.storage.batch import walk
+from tierd.storage.batch import iter_batches
 from tierd.storage.records import iter_records
-from tierd.tiering.archive.survey import Survey
+from tierd.tiering.archive.survey import BucketInventory
 from tierd.tiering.catalog import Catalog
 from tierd.tiering.reader import ReaderOptions, RemoteReader
-from tierd.tiering.rebuild import rebuild
+from tierd.tiering.rebuild import rebuild_catalog
 
 VERSIONS = itertools.count()
 
@@ -33,7 +33,7 @@ def upload_again(store, key, data=None, etag=None):
 
 def with_other_records(log):
     """The same offsets and size in valid batches, with one value changed."""
-    position, header = next(iter(walk(log)))
+    position, header = next(iter(iter_batches(log)))
     records = list(iter_records(log[: header.size_bytes], header))
     changed = bytearray(log)
     changed[log.index(records[0].value, position + 61)] ^= 1
@@ -89,7 +89,7 @@ def test_empty_etag_in_the_catalog_is_not_sent(tmp_path, server):
     async def work(bench):
         view, segments = await archive_partition(bench)
         row = bench.catalog.segments(view.id)[1]
-        bench.catalog.finished(replace(row, remote=replace(row.remote, log_etag="")))
+        bench.catalog.mark_copy_finished(replace(row, remote=replace(row.remote, log_etag="")))
         upload_again(bench.store, row.remote.log_key, etag="" if server == "omits etags" else None)
         get = bench.store.get
 
@@ -110,7 +110,7 @@ def test_other_valid_batches_of_the_same_size_are_rejected(tmp_path, recorded):
         view, segments = await archive_partition(bench)
         segment, row = segments[1], bench.catalog.segments(view.id)[1]
         if recorded == "empty":
-            bench.catalog.finished(replace(row, remote=replace(segment, log_etag="")))
+            bench.catalog.mark_copy_finished(replace(row, remote=replace(segment, log_etag="")))
         original = bench.store.get(segment.log_key)
         upload_again(bench.store, segment.log_key, with_other_records(original))
         with pytest.raises(CorruptFile, match="the object has been replaced: it has CRC-32C"):
@@ -144,7 +144,7 @@ def test_rebuild_reports_new_etags_and_does_not_trust_them(tmp_path):
         upload_again(bench.store, intact.log_key)
         upload_again(bench.store, replaced.log_key, with_other_records(bench.store.get(replaced.log_key)))
         old, new = tmp_path / "state" / "catalog.sqlite", tmp_path / "new.sqlite"
-        result = rebuild(Bucket(bench.store, KEYS, "memory:"), bench.clock, old=old, new=new, archive_id=None)
+        result = rebuild_catalog(Bucket(bench.store, KEYS, "memory:"), bench.clock, old=old, new=new, archive_id=None)
         assert [(one.start, one.what[:8]) for one in result.differences] == [
             (intact.base, "new ETag"),
             (replaced.base, "new ETag"),
@@ -166,11 +166,11 @@ def test_archive_mode_checks_the_content_of_a_rewritten_object(tmp_path):
         intact, replaced = segments[1:3]
         catalog = Catalog.open(tmp_path / "archive.sqlite")
         try:
-            survey = Survey(Bucket(ReadOnlyStore(bench.store), KEYS, "memory:"), catalog)
-            survey.look()
+            survey = BucketInventory(Bucket(ReadOnlyStore(bench.store), KEYS, "memory:"), catalog)
+            survey.scan()
             upload_again(bench.store, intact.log_key)
             upload_again(bench.store, replaced.log_key, with_other_records(bench.store.get(replaced.log_key)))
-            survey.look()
+            survey.scan()
             assert await read_segment(bench, catalog, intact) == bench.store.get(intact.log_key)
             with pytest.raises(CorruptFile, match="has been replaced"):
                 await read_segment(bench, catalog, replaced)
@@ -186,12 +186,12 @@ def test_archive_mode_rereads_a_head_without_an_etag(tmp_path):
         head = KEYS.head(view.name.topic, view.id.topic_id, 0)
         catalog = Catalog.open(tmp_path / "archive.sqlite")
         try:
-            survey = Survey(Bucket(ReadOnlyStore(bench.store), KEYS, "memory:"), catalog)
+            survey = BucketInventory(Bucket(ReadOnlyStore(bench.store), KEYS, "memory:"), catalog)
             upload_again(bench.store, head, etag="")
-            survey.look()
+            survey.scan()
             moved = bench.store.get(head).replace(b'"log_start":0', b'"log_start":%d' % segments[1].base)
             upload_again(bench.store, head, moved, etag="")
-            assert survey.look()[view.id.topic_id].partitions[0].log_start == segments[1].base
+            assert survey.scan()[view.id.topic_id].partitions[0].log_start == segments[1].base
         finally:
             catalog.close()
 
@@ -205,7 +205,7 @@ def test_eviction_keeps_the_local_copy_of_a_replaced_object(tmp_path):
         original = bench.store.get(replaced.log_key)
         upload_again(bench.store, intact.log_key)
         upload_again(bench.store, replaced.log_key, with_other_records(original))
-        await bench.tierer.verbs.evict(no_report)
+        await bench.tierer.commands.evict(no_report)
         assert bench.local.views[view.id].local_start == replaced.base
         assert bench.catalog.covering(view.id, intact.base).log_etag == bench.store.head(intact.log_key).etag
         await bench.local.until(lambda: not bench.local.remotes[view.id].lost)

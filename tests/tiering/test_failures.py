@@ -32,7 +32,7 @@ def recover(bench):
 
 
 def reported(bench):
-    return [(one.operation, one.where, one.error) for one in bench.tierer.state.failures.current()]
+    return [(one.operation, one.where, one.error) for one in bench.tierer.context.failures.current()]
 
 
 async def opened(bench):
@@ -79,13 +79,13 @@ def test_failing_delete_is_reported_but_does_not_fail_copy(tmp_path):
     async def work(bench):
         view = await opened(bench)
         await bench.copy()
-        bench.tierer.retention.log_start_is(view.id, view.closed[1].base)
+        bench.tierer.retention.record_log_start(view.id, view.closed[1].base)
         fail(bench, "delete", "")
-        await bench.tierer.retention.deleting.tick()
+        await bench.tierer.retention.deleter.tick()
         assert reported(bench) == [(Operation.DELETE, "codec-none-0", str(REFUSAL))]
         assert (await bench.copy()).outcome is Outcome.DONE
         recover(bench)
-        await bench.tierer.retention.deleting.tick()
+        await bench.tierer.retention.deleter.tick()
         assert reported(bench) == []
 
     drive(tmp_path, work)
@@ -95,9 +95,9 @@ def test_locked_object_is_reported_but_does_not_fail_copy(tmp_path):
     async def work(bench):
         view = await opened(bench)
         await bench.copy()
-        bench.tierer.retention.log_start_is(view.id, view.closed[1].base)
+        bench.tierer.retention.record_log_start(view.id, view.closed[1].base)
         bench.store.delete = lambda keys: tuple(DeleteOutcome(key, "WORM protected") for key in keys)
-        await bench.tierer.retention.deleting.tick()
+        await bench.tierer.retention.deleter.tick()
         assert reported(bench) == [(Operation.REFUSED_DELETE, "codec-none-0", "1 segments: WORM protected")]
         assert (await bench.copy()).outcome is Outcome.DONE
 
@@ -110,10 +110,10 @@ def test_sweep_survives_a_bucket_error(tmp_path, error):
         await opened(bench)
         await bench.copy()
         fail(bench, "list_uploads", "", error)
-        await bench.tierer.sweep.tick()
+        await bench.tierer.sweeper.tick()
         assert reported(bench) == [(Operation.SWEEP, "bucket", str(error))]
         recover(bench)
-        await bench.tierer.sweep.tick()
+        await bench.tierer.sweeper.tick()
         assert reported(bench) == []
 
     drive(tmp_path, work)
@@ -132,10 +132,10 @@ def test_group_and_access_files_recover_from_a_lost_response(tmp_path, series, o
 
         bench.store.after = lose_response
         with pytest.raises(RequestRefused):
-            await bench.tierer.keep_file(series, b"first")
+            await bench.tierer.write_backup(series, b"first")
         assert reported(bench) == [(operation, "bucket", str(REFUSAL))]
         bench.store.after = lambda request, key: None
-        await bench.tierer.keep_file(series, b"second")
+        await bench.tierer.write_backup(series, b"second")
         assert reported(bench) == []
 
     drive(tmp_path, work)
@@ -146,11 +146,11 @@ def test_failing_ownership_check_is_reported_and_keeps_the_claim(tmp_path):
         await opened(bench)
         await bench.copy()
         fail(bench, "list", KEYS.owner_folder)
-        assert not await bench.tierer.state.ownership.verify()
+        assert not await bench.tierer.context.ownership.verify()
         assert reported(bench) == [(Operation.CLAIM, "bucket", str(REFUSAL))]
-        assert bench.tierer.state.claim.state is ClaimState.HELD
+        assert bench.tierer.context.claim.state is ClaimState.HELD
         recover(bench)
-        assert await bench.tierer.state.ownership.verify()
+        assert await bench.tierer.context.ownership.verify()
         assert reported(bench) == []
 
     drive(tmp_path, work)

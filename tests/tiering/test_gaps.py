@@ -11,53 +11,53 @@ import pytest
 from kit.clock import FakeClock
 from kit.tierer_bench import KEYS, Bench, drive, no_report, who
 from kit.verifying import told
-from tierd.base.errors import CorruptFile, RemoteUnavailable, Usage
+from tierd.base.errors import CorruptFile, RemoteUnavailable, UsageError
 from tierd.config.topic import DAY_MS
 from tierd.remote.crc import crc32c
 from tierd.remote.heads import Gap, read_head
 from tierd.remote.open import Bucket
 from tierd.storage.view import LogSlice, PartitionView
 from tierd.tiering.accepted import AcceptedGaps
-from tierd.tiering.gaps import HOLE, Missing, chosen, holes, still_open
+from tierd.tiering.gaps import HOLE, MissingRange, find_holes, select_ranges, subtract_accepted
 from tierd.tiering.lifecycle import CopyState
 from tierd.tiering.reader import RemoteReader
 from tierd.tiering.reader.fetch import SegmentGone
 from tierd.tiering.segments import RemoteSegment
 from tierd.tiering.verbs import Outcome
-from tierd.tiering.verify.run import Report, Verify
+from tierd.tiering.verify.run import Verifier, VerifyReport
 from tierd.tiering.verify.spending import Budget
-from tierd.tiering.verify.standing import Standing
+from tierd.tiering.verify.standing import VerifyCheckpoint
 from tierd.tiering.verify.verdicts import Verdict
 
 
-def spans(missing: list[Missing]) -> list[tuple[int, int]]:
+def spans(missing: list[MissingRange]) -> list[tuple[int, int]]:
     return [(one.start, one.stop) for one in missing]
 
 
 def test_holes() -> None:
-    assert spans(holes([(5, 10), (20, 30)], 0, 40)) == [(0, 5), (10, 20), (30, 40)]
-    assert spans(holes([(0, 10), (5, 40)], 0, 40)) == []
-    assert spans(holes([], 3, 3)) == []
-    assert spans(holes([(50, 60)], 0, 40)) == [(0, 40)]
+    assert spans(find_holes([(5, 10), (20, 30)], 0, 40)) == [(0, 5), (10, 20), (30, 40)]
+    assert spans(find_holes([(0, 10), (5, 40)], 0, 40)) == []
+    assert spans(find_holes([], 3, 3)) == []
+    assert spans(find_holes([(50, 60)], 0, 40)) == [(0, 40)]
 
 
 def test_what_is_accepted_is_not_open() -> None:
-    missing = [Missing(10, 20, "b"), Missing(0, 5, "a")]
-    assert still_open(missing, ()) == [Missing(0, 5, "a"), Missing(10, 20, "b")]
-    assert still_open(missing, [Gap(start=10, stop=20, reason="r")]) == [Missing(0, 5, "a")]
-    assert spans(still_open(missing, [Gap(start=12, stop=14, reason="r")])) == [(0, 5), (10, 12), (14, 20)]
+    missing = [MissingRange(10, 20, "b"), MissingRange(0, 5, "a")]
+    assert subtract_accepted(missing, ()) == [MissingRange(0, 5, "a"), MissingRange(10, 20, "b")]
+    assert subtract_accepted(missing, [Gap(start=10, stop=20, reason="r")]) == [MissingRange(0, 5, "a")]
+    assert spans(subtract_accepted(missing, [Gap(start=12, stop=14, reason="r")])) == [(0, 5), (10, 12), (14, 20)]
 
 
 def test_only_what_is_lost_can_be_accepted_and_all_of_it() -> None:
-    missing = [Missing(0, 5, HOLE), Missing(10, 20, "x"), Missing(20, 30, "y")]
-    assert chosen(missing, None, None, "t-0") == missing
-    assert chosen(missing, 10, 30, "t-0") == missing[1:]
-    assert chosen(missing, 0, 5, "t-0") == missing[:1]
+    missing = [MissingRange(0, 5, HOLE), MissingRange(10, 20, "x"), MissingRange(20, 30, "y")]
+    assert select_ranges(missing, None, None, "t-0") == missing
+    assert select_ranges(missing, 10, 30, "t-0") == missing[1:]
+    assert select_ranges(missing, 0, 5, "t-0") == missing[:1]
     for start, stop, why in ((0, 6, "offsets 5 to 5 are not lost"), (5, 10, "no offsets"), (12, 20, "one gap")):
-        with pytest.raises(Usage, match=why):
-            chosen(missing, start, stop, "t-0")
-    with pytest.raises(Usage, match="no offsets in this range are known to be lost"):
-        chosen([], None, None, "t-0")
+        with pytest.raises(UsageError, match=why):
+            select_ranges(missing, start, stop, "t-0")
+    with pytest.raises(UsageError, match="no offsets in this range are known to be lost"):
+        select_ranges([], None, None, "t-0")
 
 
 def with_lost(tmp_path: Path, work: Callable[[Bench, PartitionView, RemoteSegment], Awaitable[None]]) -> None:
@@ -68,20 +68,20 @@ def with_lost(tmp_path: Path, work: Callable[[Bench, PartitionView, RemoteSegmen
         await bench.open(who())
         await bench.copy()
         await bench.tierer.publish_head(view.id)
-        await bench.tierer.verbs.evict(no_report)
+        await bench.tierer.commands.evict(no_report)
         lost = bench.catalog.segments(view.id)[2].remote
         bench.store.delete([lost.log_key])
-        assert (await bench.tierer.verbs.evict(no_report)).outcome is Outcome.PINNED
+        assert (await bench.tierer.commands.evict(no_report)).outcome is Outcome.PINNED
         await work(bench, bench.local.views[view.id], lost)
 
     drive(tmp_path, run)
 
 
-def verified(bench: Bench) -> Report:
-    return Verify(
+def verified(bench: Bench) -> VerifyReport:
+    return Verifier(
         Bucket(bench.store, KEYS, "memory:"),
         FakeClock(),
-        Standing(url="memory:", deep=True, percent=100.0),
+        VerifyCheckpoint(url="memory:", deep=True, percent=100.0),
         budget=Budget(),
         threads=2,
         keep=lambda _: None,
@@ -97,7 +97,7 @@ def test_an_accepted_gap_is_kept_with_who_and_why_and_holds_nothing_up(tmp_path:
     async def work(bench: Bench, view: PartitionView, lost: RemoteSegment) -> None:
         gaps, name = bench.tierer.gaps, view.name
         assert verified(bench).verdict is Verdict.FAILURE
-        (row,) = await gaps.known()
+        (row,) = await gaps.list_gaps()
         assert (row.topic, row.start, row.stop, row.accepted) == (name.topic, lost.base, lost.next_base, False)
         assert lost.log_key in row.why
 
@@ -106,12 +106,12 @@ def test_an_accepted_gap_is_kept_with_who_and_why_and_holds_nothing_up(tmp_path:
             assert (row.start, row.stop, row.who, row.why) == (lost.base, lost.next_base, "ada@h", "burnt")
 
         await accept(dry=True)
-        assert [row.accepted for row in await gaps.known()] == [False]
+        assert [row.accepted for row in await gaps.list_gaps()] == [False]
         await accept(dry=False)
-        (row,) = await gaps.known()
+        (row,) = await gaps.list_gaps()
         assert (row.accepted, row.who, row.why, row.accepted_ms) == (True, "ada@h", "burnt", bench.clock.now_ms())
         assert bench.local.remotes[view.id].lost == ()
-        assert (await bench.tierer.verbs.evict(no_report)).outcome is Outcome.DONE
+        assert (await bench.tierer.commands.evict(no_report)).outcome is Outcome.DONE
         assert bench.catalog.covering(view.id, lost.base) is None
         assert bench.store.head(lost.indexes_key).size, "what is left of it is nobody's to delete"
         warned = [(Verdict.WARNING, lost.base, lost.next_base)]
@@ -145,7 +145,7 @@ def test_readers_go_on_behind_what_is_accepted_and_behind_nothing_else(tmp_path:
                 assert found.stop > lost.next_base
                 found.release()
             other = bench.catalog.segments(view.id, CopyState.COPY_FINISHED)[0]
-            bench.catalog.deleting(other)
+            bench.catalog.mark_delete_started(other)
             with pytest.raises(CorruptFile, match="before this segment are missing from the bucket"):
                 await read(other.remote.base)
         finally:
@@ -170,7 +170,7 @@ def test_it_is_known_at_the_next_start_and_to_a_new_catalog(tmp_path: Path, whol
         try:
             await fresh.open(who(), recover=True)
             assert fresh.catalog.gaps.covers(view.id, lost.base, lost.next_base)
-            assert [row.accepted for row in await fresh.tierer.gaps.known()] == [True]
+            assert [row.accepted for row in await fresh.tierer.gaps.list_gaps()] == [True]
             assert fresh.catalog.covering(view.id, lost.base) is None, "what is left of it does not count again"
         finally:
             await fresh.close()
@@ -215,15 +215,15 @@ def cut(folder: Path, writes: int) -> bool:
         try:
             await again.open(who())
             await again.tierer.publisher.tick()
-            (row,) = await again.tierer.gaps.known()
+            (row,) = await again.tierer.gaps.list_gaps()
             accepted.append(row.accepted)
             if not row.accepted:
                 await again.tierer.gaps.accept(view.name.topic, 0, None, None, who="a", why="w", dry=False)
-            assert (await again.tierer.verbs.evict(no_report)).outcome is Outcome.DONE
-            assert again.catalog.passes(view.id, lost.base, lost.next_base)
-            assert again.tierer.state.losses.of(view.id) == []
+            assert (await again.tierer.commands.evict(no_report)).outcome is Outcome.DONE
+            assert again.catalog.is_known_gap(view.id, lost.base, lost.next_base)
+            assert again.tierer.context.losses.of(view.id) == []
             again.clock.advance(2 * DAY_MS)
-            await again.tierer.retention.deleting.tick()
+            await again.tierer.retention.deleter.tick()
             assert again.store.head(lost.indexes_key).size, "what is left of it is nobody's to delete"
         finally:
             await again.close()
@@ -238,11 +238,11 @@ def test_accepting_again_changes_nothing_and_later_losses_are_new(tmp_path: Path
         gaps, name = bench.tierer.gaps, view.name
         for _ in range(2):
             await gaps.accept(name.topic, name.partition, None, None, who="a", why="w", dry=False)
-            assert len(await gaps.known()) == 1
+            assert len(await gaps.list_gaps()) == 1
         other = bench.catalog.segments(view.id, CopyState.COPY_FINISHED)[0].remote
         bench.store.delete([other.indexes_key])
-        await bench.tierer.verbs.evict(no_report)
-        assert [row.accepted for row in await gaps.known()] == [True, False]
+        await bench.tierer.commands.evict(no_report)
+        assert [row.accepted for row in await gaps.list_gaps()] == [True, False]
         assert verified(bench).verdict is Verdict.FAILURE
 
     with_lost(tmp_path, work)
@@ -255,9 +255,9 @@ def test_what_the_disk_has_cannot_be_accepted(tmp_path: Path) -> None:
         await bench.copy()
         lost = bench.catalog.segments(view.id)[2].remote
         bench.store.delete([lost.log_key])
-        bench.tierer.copying.wake = lambda part: None  # type: ignore[method-assign]
-        await bench.tierer.verbs.evict(no_report)
-        with pytest.raises(Usage, match="uploaded again"):
+        bench.tierer.scheduler.wake = lambda part: None  # type: ignore[method-assign]
+        await bench.tierer.commands.evict(no_report)
+        with pytest.raises(UsageError, match="uploaded again"):
             await bench.tierer.gaps.accept(view.name.topic, 0, None, None, who="a", why="w", dry=False)
 
     drive(tmp_path, work)
@@ -273,10 +273,12 @@ def test_nothing_is_accepted_that_could_not_be_written(tmp_path: Path) -> None:
         with pytest.raises(RemoteUnavailable):
             await bench.tierer.gaps.accept(view.name.topic, 0, None, None, who="a", why="w", dry=False)
         bench.store.before = lambda operation, key: None
-        assert [row.accepted for row in await bench.tierer.gaps.known()] == [False]
+        assert [row.accepted for row in await bench.tierer.gaps.list_gaps()] == [False]
         assert bench.local.remotes[view.id].lost == ((lost.base, lost.next_base),)
         await bench.tierer.publish_head(view.id)
-        assert [row.accepted for row in await bench.tierer.gaps.known()] == [False], "a later head does not bring it"
+        assert [row.accepted for row in await bench.tierer.gaps.list_gaps()] == [False], (
+            "a later head does not bring it"
+        )
 
     with_lost(tmp_path, work)
 
@@ -284,7 +286,7 @@ def test_nothing_is_accepted_that_could_not_be_written(tmp_path: Path) -> None:
 def test_partitions_that_nobody_knows(tmp_path: Path) -> None:
     async def work(bench: Bench, view: PartitionView, lost: RemoteSegment) -> None:
         for topic, partition in (("nope", 0), (view.name.topic, 7)):
-            with pytest.raises(Usage, match="no such partition"):
+            with pytest.raises(UsageError, match="no such partition"):
                 await bench.tierer.gaps.accept(topic, partition, None, None, who="a", why="w", dry=False)
 
     with_lost(tmp_path, work)

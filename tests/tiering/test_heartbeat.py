@@ -4,10 +4,17 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from tierd.base.errors import RemoteUnavailable
-from tierd.tiering.heartbeat import Heartbeat, Patience
+from tierd.tiering.heartbeat import Heartbeat, HeartbeatTimeouts
 from tierd.tiering.messages import Health
 
-QUICK = Patience(every_ms=1, look_ms=10, silent_ms=30, end_ms=60, bucket_silent_ms=1_000, bucket_end_ms=9_000)
+QUICK = HeartbeatTimeouts(
+    interval_ms=1,
+    tick_ms=10,
+    report_after_ms=30,
+    kill_after_ms=60,
+    bucket_report_after_ms=1_000,
+    bucket_kill_after_ms=9_000,
+)
 
 
 def until_ended(ask: Callable[[], Awaitable[Health]]) -> list[str | None]:
@@ -18,7 +25,7 @@ def until_ended(ask: Callable[[], Awaitable[Health]]) -> list[str | None]:
         said: list[str | None] = []
 
         def end() -> None:
-            said.append(heart.trouble)
+            said.append(heart.problem)
             ended.set()
 
         heart = Heartbeat(ask, end, QUICK)
@@ -49,7 +56,7 @@ def test_who_is_gone_is_nobody_to_end() -> None:
         calls.append(1)
         if answers:
             raise answers.pop()
-        return Health(0, QUICK.bucket_end_ms)
+        return Health(0, QUICK.bucket_kill_after_ms)
 
     until_ended(ask)
     assert len(calls) == 4
@@ -69,7 +76,7 @@ def test_a_bucket_that_does_not_answer_is_said_and_a_call_that_never_ends_is_end
         heart = Heartbeat(ask, lambda: ended.append(1), QUICK)
         for _ in range(5):
             await heart._beat()
-            seen.append(heart.trouble)
+            seen.append(heart.problem)
             paused.append(heart.paused)
         assert ended == [1]
         assert paused == [False, True, False, False, False]

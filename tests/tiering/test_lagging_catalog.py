@@ -78,7 +78,7 @@ def test_a_segment_whose_manifest_came_too_late_does_not_count_for_its_own_write
         store = MemoryStore(clock)
         old, view = await copied(tmp_path, store, clock)
         *counted, late = old.catalog.segments(view.id)
-        old.catalog.started(replace(late, state=CopyState.COPY_STARTED))
+        old.catalog.mark_copy_started(replace(late, state=CopyState.COPY_STARTED))
         await old.close()
         info, manifest = store.get_with_info(late.remote.manifest_key)
         store.delete([late.remote.manifest_key])

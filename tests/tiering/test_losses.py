@@ -13,7 +13,7 @@ from tierd.config.topic import DAY_MS
 from tierd.remote.crc import crc32c
 from tierd.storage.view import PartitionView
 from tierd.tiering.lifecycle import CopyState
-from tierd.tiering.losses import Losses
+from tierd.tiering.losses import LostSegments
 from tierd.tiering.segments import RemoteSegment
 from tierd.tiering.verbs import Outcome
 
@@ -41,7 +41,7 @@ def test_it_is_named_and_copied_again_from_the_local_segment(
         view, lost = await _copied(bench)
         key = lost.stem + kind
         _truncate(bench, key) if how == "truncated" else bench.store.delete([key])
-        result = await bench.tierer.verbs.evict(no_report)
+        result = await bench.tierer.commands.evict(no_report)
         assert result.outcome is Outcome.PINNED
         assert key in result.detail
         assert [row.waiting.reason for row in result.left] == ["lost"]
@@ -49,7 +49,7 @@ def test_it_is_named_and_copied_again_from_the_local_segment(
         assert key in caplog.text
         assert bench.local.remotes[view.id].lost == ((lost.base, lost.next_base),)
         await bench.local.until(lambda: not bench.local.remotes[view.id].lost)
-        assert (await bench.tierer.verbs.evict(no_report)).outcome is Outcome.DONE
+        assert (await bench.tierer.commands.evict(no_report)).outcome is Outcome.DONE
         assert bench.local.views[view.id].local_start == view.active_base
         (again,) = [
             row.remote
@@ -58,7 +58,7 @@ def test_it_is_named_and_copied_again_from_the_local_segment(
         ]
         assert again.segment_id != lost.segment_id
         assert bench.catalog.covering(view.id, lost.base) == again
-        await bench.tierer.retention.deleting.tick()
+        await bench.tierer.retention.deleter.tick()
         assert not [one for one in bench.objects() if one.startswith(lost.stem)], "what was left of the old one is gone"
         assert len(bench.objects()) == 3 * len(view.closed)
 
@@ -78,10 +78,10 @@ def test_what_is_left_of_a_copy_does_not_go_for_a_local_segment_that_has_lost_so
         torn = replace(view, closed=tuple(closed))
         bench.local.views[view.id] = torn
         bench.tierer.partition_changed(torn)
-        result = await bench.tierer.verbs.evict(no_report)
+        result = await bench.tierer.commands.evict(no_report)
         assert result.outcome is Outcome.PINNED
         await bench.copy()
-        await bench.tierer.retention.deleting.tick()
+        await bench.tierer.retention.deleter.tick()
         assert len(bench.store.get(lost.stem + ".log")) == lost.size_bytes
         assert "no intact local segment" in result.left[0].waiting.detail
 
@@ -91,7 +91,7 @@ def test_what_is_left_of_a_copy_does_not_go_for_a_local_segment_that_has_lost_so
 def test_a_loss_of_what_the_disk_has_not_any_more_is_named_until_retention_lets_it_go(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         view, lost = await _copied(bench)
-        await bench.tierer.verbs.evict(no_report)
+        await bench.tierer.commands.evict(no_report)
         bench.store.delete([lost.log_key])
         await bench.tierer.retention.tick()
         assert bench.local.remotes[view.id].lost == ((lost.base, lost.next_base),)
@@ -101,7 +101,9 @@ def test_a_loss_of_what_the_disk_has_not_any_more_is_named_until_retention_lets_
         assert lost.log_key in waiting.detail
         assert "cannot be read" in waiting.detail
         assert (await bench.copy()).outcome is Outcome.PINNED
-        assert Losses(bench.catalog).ranges(view.id) == ((lost.base, lost.next_base),), "the next start knows it, too"
+        assert LostSegments(bench.catalog).ranges(view.id) == ((lost.base, lost.next_base),), (
+            "the next start knows it, too"
+        )
         bench.local.set(view.id, log_start=lost.next_base)
         await bench.tierer.retention.tick()
         assert bench.local.remotes[view.id].lost == ()
@@ -132,14 +134,14 @@ def test_a_second_copy_that_was_cut_off_takes_the_place_as_soon_as_it_is_known(t
     async def work(bench: Bench) -> None:
         view, lost = await _copied(bench)
         bench.store.delete([lost.log_key])
-        finished = bench.catalog.finished
+        finished = bench.catalog.mark_copy_finished
 
         def crash(*rows: object) -> None:
-            bench.catalog.finished = finished  # type: ignore[method-assign]
+            bench.catalog.mark_copy_finished = finished  # type: ignore[method-assign]
             raise RemoteUnavailable("committed, and not known here")
 
-        bench.catalog.finished = crash  # type: ignore[method-assign, assignment]
-        await bench.tierer.verbs.evict(no_report)
+        bench.catalog.mark_copy_finished = crash  # type: ignore[method-assign, assignment]
+        await bench.tierer.commands.evict(no_report)
         await bench.local.until(lambda: not bench.local.remotes[view.id].lost)
         assert len(bench.catalog.segments(view.id, CopyState.COPY_FINISHED)) == len(view.closed), "not a third one"
 

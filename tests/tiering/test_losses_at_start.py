@@ -14,7 +14,7 @@ from tierd.base.ids import Uuid
 from tierd.remote.crc import crc32c
 from tierd.remote.memory import MemoryStore
 from tierd.storage.view import PartitionView
-from tierd.tiering.choice import Lineage, choose
+from tierd.tiering.choice import OverlapCriteria, resolve_overlaps
 from tierd.tiering.lifecycle import CopyState
 from tierd.tiering.rows import CatalogSegment
 from tierd.tiering.segments import RemoteSegment
@@ -36,7 +36,7 @@ def _start_over(
         await first.open(holder)
         await first.copy()
         if evict:
-            await first.tierer.verbs.evict(no_report)
+            await first.tierer.commands.evict(no_report)
         await first.tierer.publisher.tick()
         lost = first.catalog.segments(view.id)[0].remote
         await first.close()
@@ -72,7 +72,7 @@ def test_what_the_disk_still_has_is_copied_again(tmp_path: Path) -> None:
         (again,) = [one for one in bench.catalog.segments(view.id, CopyState.COPY_FINISHED) if not one.remote.base]
         assert again.remote.segment_id != lost.segment_id
         assert bench.local.remotes[view.id].lost == ()
-        assert (await bench.tierer.verbs.evict(no_report)).outcome is Outcome.DONE
+        assert (await bench.tierer.commands.evict(no_report)).outcome is Outcome.DONE
 
     for number, lose in enumerate((_delete, _truncate, _delete_all)):
         (folder := tmp_path / str(number)).mkdir()
@@ -88,11 +88,11 @@ def test_what_nobody_has_stays_named_until_it_is_put_back(tmp_path: Path) -> Non
 
     async def look(bench: Bench, view: PartitionView, lost: RemoteSegment) -> None:
         assert (await bench.copy()).outcome is Outcome.PINNED
-        assert (await bench.tierer.verbs.evict(no_report)).outcome is Outcome.PINNED
+        assert (await bench.tierer.commands.evict(no_report)).outcome is Outcome.PINNED
         bench.store.put(lost.log_key, kept[0], crc32c=crc32c(kept[0]))
-        assert (await bench.tierer.verbs.evict(no_report)).outcome is Outcome.DONE
+        assert (await bench.tierer.commands.evict(no_report)).outcome is Outcome.DONE
         assert bench.local.remotes[view.id].lost == ()
-        await bench.tierer.retention.deleting.tick()
+        await bench.tierer.retention.deleter.tick()
         assert lost.log_key in bench.objects()
 
     _start_over(tmp_path, lose, look, evict=True)
@@ -100,9 +100,9 @@ def test_what_nobody_has_stays_named_until_it_is_put_back(tmp_path: Path) -> Non
 
 def test_of_two_copies_of_a_range_the_whole_one_counts_whatever_their_ids() -> None:
     for lost, whole in permutations([_row(b"a"), _row(b"b")]):
-        choice = choose([lost, whole], Lineage(faulty=frozenset({lost.remote.segment_id})))
-        assert choice.counting == (whole,)
-        assert choice.lost == (lost,)
+        choice = resolve_overlaps([lost, whole], OverlapCriteria(faulty=frozenset({lost.remote.segment_id})))
+        assert choice.authoritative == (whole,)
+        assert choice.superseded == (lost,)
 
 
 def _row(segment_id: bytes) -> CatalogSegment:
@@ -121,8 +121,10 @@ def test_a_second_copy_that_did_not_retire_the_lost_one_stays(tmp_path: Path) ->
         await first.copy()
         whole = first.catalog.segments(view.id)[0]
         lost = replace(whole, remote=replace(whole.remote, segment_id=Uuid(bytes(16)), stem="p/lost"))
-        first.catalog.finished(lost)
-        first.tierer.state.losses.note(view.id, "t-0", [lost], {lost.remote.segment_id: "p/lost.log is not there"})
+        first.catalog.mark_copy_finished(lost)
+        first.tierer.context.losses.record_listing(
+            view.id, "t-0", [lost], {lost.remote.segment_id: "p/lost.log is not there"}
+        )
         await first.close()
         again = Bench(tmp_path, store, clock)
         again.local.views.update(first.local.views)

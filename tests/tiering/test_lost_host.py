@@ -11,7 +11,7 @@ from kit.tierer_bench import KEYS, Bench, copied, who
 from tierd.base.errors import RemoteUnavailable, StartRefused
 from tierd.base.ids import Uuid
 from tierd.remote.memory import MemoryStore
-from tierd.remote.owner import newest_claim
+from tierd.remote.owner import read_newest_claim
 from tierd.remote.topics import TopicFile, put_topic
 from tierd.storage.view import PartitionView
 from tierd.tiering.options import OpenReport
@@ -47,12 +47,12 @@ async def recovered(
 
 def test_it_claims_above_everything_and_where_the_bucket_ends(tmp_path: Path) -> None:
     async def work(tmp_path: Path, store: MemoryStore, clock: FakeClock, view: PartitionView) -> None:
-        there = newest_claim(store, KEYS)
+        there = read_newest_claim(store, KEYS)
         assert there is not None
         store.delete([KEYS.owner(there.epoch)])  # what the segments say counts, too
         report = await recovered(tmp_path, store, clock)
         last_epoch = report.remotes[view.id].leader_epoch
-        claim = newest_claim(store, KEYS)
+        claim = read_newest_claim(store, KEYS)
         assert claim is not None
         assert last_epoch is not None
         assert report.claim.epoch == claim.epoch > last_epoch
@@ -91,7 +91,7 @@ def test_from_an_owner_that_may_be_alive_it_is_taken_on_purpose_only(tmp_path: P
         with pytest.raises(StartRefused, match=r"written to 119 s ago.*host-a.*--recover --take-over"):
             await recovered(tmp_path, store, clock, if_silent=True)
         clock.advance(1)
-        before = newest_claim(store, KEYS)
+        before = read_newest_claim(store, KEYS)
         assert (await recovered(tmp_path, store, clock, if_silent=True)).claim.epoch > getattr(before, "epoch", -1)
         assert (await recovered(tmp_path, store, clock, recover=False)).remotes, "it is its own now"
 

@@ -12,19 +12,19 @@ from hypothesis import strategies as st
 
 from kit.folder_tier import view_of
 from kit.golden import golden
-from tierd.base.errors import CorruptFile, DiskFull, RemoteUnavailable, StartRefused, Usage
+from tierd.base.errors import CorruptFile, DiskFull, RemoteUnavailable, StartRefused, UsageError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.config.encryption import Encryption
-from tierd.config.model import S3, Remote
+from tierd.config.model import S3, RemoteSettings
 from tierd.config.topic import TopicSettings
 from tierd.ipc.calls import CallFailed, ErrorReply, Notification, Request, RpcPeer, pack, response_types, unpack
-from tierd.ipc.channel import MAX_FDS, Channel, ChannelClosed, pair
+from tierd.ipc.channel import MAX_FDS, Channel, ChannelClosed, socket_pair
 from tierd.ipc.codec import BadMessage, decode, encode
 from tierd.remote.failures import Failure, Operation
 from tierd.remote.keys import Series
 from tierd.remote.manifest import EpochStart
 from tierd.remote.nodes import NodeReport
-from tierd.remote.owner import Holder
+from tierd.remote.owner import ClaimHolder
 from tierd.remote.view import (
     ArchivedPartition,
     ArchivedTopic,
@@ -35,19 +35,19 @@ from tierd.remote.view import (
     Waiting,
     WaitReason,
 )
-from tierd.storage.retention import Rule, Staying
-from tierd.storage.view import AbortedTxn, FollowedPartition, Seed, SegmentView, TimestampOffset
+from tierd.storage.retention import RetainedSegment, RetentionRule
+from tierd.storage.view import AbortedTxn, FollowedPartition, LogSeed, SegmentView, TimestampOffset
 from tierd.tiering import messages as m
 from tierd.tiering.gaps import GapRow
-from tierd.tiering.options import Identity, OpenReport, OpenRequest, TiererOptions, TopicState
-from tierd.tiering.outlook import Outlook, OutlookRow
-from tierd.tiering.pausing import Pause, Paused
+from tierd.tiering.options import OpenReport, OpenRequest, RunIdentity, TiererOptions, TopicState
+from tierd.tiering.outlook import PreviewRow, RetentionPreview
+from tierd.tiering.pausing import Pause, PauseResult
 from tierd.tiering.refusals import RefusedDelete
 from tierd.tiering.sweep import SweepResult, SweptRow
 from tierd.tiering.usage import StoredRow, UsageRow
-from tierd.tiering.verbs import KeyUse, Outcome, VerbProgress, VerbResult, VerbRow
-from tierd.tiering.watching.values import Ends
-from tierd.tiering.why import Why
+from tierd.tiering.verbs import CommandProgress, CommandResult, KeyUsage, Outcome, UnfinishedPartition
+from tierd.tiering.watching.values import EndOffsets
+from tierd.tiering.why import Explanation
 
 NODE = NodeReport(
     node=1,
@@ -64,17 +64,17 @@ PART = PartitionId(Uuid(bytes(range(16))), 7)
 CLAIM = Claim(state=ClaimState.HELD, epoch=3, detail="x")
 REMOTE = RemotePartition(id=PART, start=1, copied_to=None, log_start=2, size_bytes=3, leader_epoch=4)
 TOPIC = TopicState(topic="t", topic_id=PART.topic_id, partitions=2, config={"a": "b"}, created_ms=1, deleted_ms=None)
-KEY = KeyUse(key_id="k", file=None, active=True, segments=1, bytes=2)
+KEY = KeyUsage(key_id="k", file=None, active=True, segments=1, bytes=2)
 WAITING = Waiting(WaitReason.OPEN_TRANSACTION, "producer 7")
 PARTS = (ArchivedPartition(remote=REMOTE, log_start=1, readable_to=2, log_end=3, epochs=(EpochStart(4, 1),)),)
 ARCHIVED = ArchivedTopic(name="t", topic_id=PART.topic_id, created_ms=5, config={"a": "b"}, partitions=PARTS)
 
 
-STAYING = Staying(
-    SegmentView(base=1, next_base=2, size_bytes=3, largest_timestamp_ms=4, append_ms=5), 6, Rule.SIZE, True
+STAYING = RetainedSegment(
+    SegmentView(base=1, next_base=2, size_bytes=3, largest_timestamp_ms=4, append_ms=5), 6, RetentionRule.SIZE, True
 )
-GOES = OutlookRow(tier="local", start=1, stop=2, bytes=3, rule="retention.ms", at_ms=None)
-OUTLOOK = Outlook(
+GOES = PreviewRow(tier="local", start=1, stop=2, bytes=3, rule="retention.ms", at_ms=None)
+OUTLOOK = RetentionPreview(
     part=PART, topic="t", log_start=1, log_start_then=2, log_bytes=3, rows=(GOES,), more=4, staying=STAYING
 )
 REFUSED = RefusedDelete(where="t-0", objects="1 segment", bytes=1, why="locked", until_ms=None, again_ms=2)
@@ -90,19 +90,21 @@ FOLLOWED = FollowedPartition(
     leader_epoch=5,
 )
 GAP = GapRow(topic="t", partition=4, start=5, stop=6, accepted=True, why="w", who="ada@host")
-RESULT = VerbResult(outcome=Outcome.PINNED, left=(VerbRow(PART, "t", 4, WAITING),))
-PROGRESS = VerbProgress(1, 2, 3, 4)
+RESULT = CommandResult(outcome=Outcome.PINNED, left=(UnfinishedPartition(PART, "t", 4, WAITING),))
+PROGRESS = CommandProgress(1, 2, 3, 4)
 FAILURE = Failure(operation=Operation.HEAD, error="denied", topic="orders", partition=0, attempts=2)
-WHY = Why(reason="pinned", detail="x", start=1, stop=2, bytes=3)
-PAUSED = Paused(before=None, after=Pause(since_ms=4, why=""), segments=5, bytes=6, under_way=7)
+WHY = Explanation(reason="pinned", detail="x", start=1, stop=2, bytes=3)
+PAUSED = PauseResult(before=None, after=Pause(since_ms=4, why=""), segments=5, bytes=6, under_way=7)
 
 
 def samples() -> list[tuple[Any, ...]]:
     """Return each message, followed by its reply and progress value if it has them."""
     view = view_of(golden("kafka") / "clean" / "txn-0", TopicSettings(retention_ms=5))
-    identity = Identity(holder=Holder(directory_id="d", machine_id="m", inode=1), host="h", incarnation=Uuid(b"i" * 16))
+    identity = RunIdentity(
+        holder=ClaimHolder(directory_id="d", machine_id="m", inode=1), host="h", incarnation=Uuid(b"i" * 16)
+    )
     s3 = S3(endpoint="http://x", secret_access_key="s", ca_bundle=Path("/ca"))
-    remote = Remote(url="s3://b/p/", s3=s3, encryption=Encryption(key_files=(Path("/a.pem"), Path("/b.pem"))))
+    remote = RemoteSettings(url="s3://b/p/", s3=s3, encryption=Encryption(key_files=(Path("/a.pem"), Path("/b.pem"))))
     request = OpenRequest(
         views=(view, replace(view, pinned_by="x")),
         topics=(TOPIC,),
@@ -138,14 +140,14 @@ def samples() -> list[tuple[Any, ...]]:
         (m.GetGaps(), (GAP,)),
         (m.AcceptGap("t", 4, 5, None, "ada@host", "why", False), (GAP,)),
         (m.SetPause(Pause(since_ms=4, why="x"), True), PAUSED),
-        (m.PreviewRetention(4, "t"), m.RetentionPreview("why", (OUTLOOK,))),
-        (m.ExplainPartition(PART), m.Explanations(WHY, Why(reason="r", detail="d"), None)),
+        (m.PreviewRetention(4, "t"), m.RetentionPreviews("why", (OUTLOOK,))),
+        (m.ExplainPartition(PART), m.Explanations(WHY, Explanation(reason="r", detail="d"), None)),
         (m.GetStored(), (StoredRow("t", 1, 2),)),
         (m.Open(request), report),
         (m.PartitionChanged(view),),
         (m.TopicChanged(TOPIC),),
         (m.Evict(), RESULT, PROGRESS),
-        (m.GetProducerState(PART), Seed(b"\0\xff", b"0\n0\n")),
+        (m.GetProducerState(PART), LogSeed(b"\0\xff", b"0\n0\n")),
         (m.PublishHead(PART), None),
         (m.HoldUploads(PART), None),
         (m.VerifyRange(PART, 5, 7), True),
@@ -163,7 +165,7 @@ def samples() -> list[tuple[Any, ...]]:
         (m.OpenWatch(), None),
         (m.PollReplicas(), m.ReplicaChanges((FOLLOWED,), (PART,), complete=False)),
         (m.SetTailedPartitions((PART,)),),
-        (m.EndOffsetsChanged({PART: Ends(high_watermark=4, last_stable=3, leader_epoch=5)}),),
+        (m.EndOffsetsChanged({PART: EndOffsets(high_watermark=4, last_stable=3, leader_epoch=5)}),),
     ]
 
 
@@ -213,7 +215,7 @@ def test_errors_cross_as_the_class_that_the_caller_handles() -> None:
     class Throttled(RemoteUnavailable):
         """A subclass that this side does not know."""
 
-    for error in (RemoteUnavailable("a"), StartRefused("b"), DiskFull("c"), Usage("d")):
+    for error in (RemoteUnavailable("a"), StartRefused("b"), DiskFull("c"), UsageError("d")):
         back = ErrorReply.from_error(error).to_error()
         assert (type(back), str(back)) == (type(error), str(error))
     assert type(ErrorReply.from_error(Throttled("slow")).to_error()) is RemoteUnavailable
@@ -245,7 +247,7 @@ def test_long_messages_and_descriptors_arrive_in_order(tmp_path: Path) -> None:
     (tmp_path / "f").write_bytes(b"content")
 
     async def run() -> None:
-        ours, theirs = pair()
+        ours, theirs = socket_pair()
         near, far = End(), End()
         sender = Channel(ours, near.message, near.closed.set)
         receiver = Channel(theirs, far.message, far.closed.set)

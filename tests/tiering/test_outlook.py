@@ -10,14 +10,14 @@ from hypothesis import strategies as st
 
 from kit.tierer_bench import SETTINGS, Bench, drive, who
 from tierd.config.topic import DAY_MS, TopicSettings
-from tierd.storage.retention import Rule, local_going, total_going
+from tierd.storage.retention import RetentionRule, plan_local_retention, plan_total_retention
 from tierd.storage.view import PartitionView
-from tierd.tiering.outlook import LOCAL, REMOTE, Outlook, OutlookRow, outlook_of_untiered
+from tierd.tiering.outlook import LOCAL, REMOTE, PreviewRow, RetentionPreview, preview_untiered
 from tierd.tiering.plan import local_start_target, log_start_target
 from tiering.test_plan import NOW_MS, partitions, ranges, settings, view
 
 
-def rows(found: Outlook, tier: str) -> list[OutlookRow]:
+def rows(found: RetentionPreview, tier: str) -> list[PreviewRow]:
     return [row for row in found.rows if row.tier == tier]
 
 
@@ -42,7 +42,7 @@ def test_the_pass_does_what_the_dry_run_told(tmp_path: Path, name: str, copied: 
         bench.clock.advance(DAY_MS)
         before = bench.local.set(before.id, settings=replace(kept, **LIMITS[name]))
         objects = bench.objects()
-        found = {one.part: one for one in await bench.tierer.retention.outlooks(0)}.get(before.id)
+        found = {one.part: one for one in await bench.tierer.retention.preview(0)}.get(before.id)
         assert bench.local.views[before.id] == before, "a dry run changes nothing"
         assert bench.objects() == objects
 
@@ -62,7 +62,7 @@ def test_the_pass_does_what_the_dry_run_told(tmp_path: Path, name: str, copied: 
         assert [(row.start, row.stop) for row in told] == [(one.remote.base, one.remote.next_base) for one in released]
         bench.clock.advance(DAY_MS)  # when their objects go, as the rows say
         assert all(row.at_ms == bench.clock.now_ms() for row in told)
-        await bench.tierer.retention.deleting.tick()
+        await bench.tierer.retention.deleter.tick()
         assert len(bench.objects()) == len(objects) - 3 * len(told)
 
     drive(tmp_path, work)
@@ -75,13 +75,13 @@ def test_what_is_released_is_told_with_the_time_when_its_objects_go(tmp_path: Pa
         await bench.copy()
         bench.local.set(view.id, settings=replace(SETTINGS, retention_bytes=10_000))
         await bench.tierer.retention.tick()
-        (found,) = await bench.tierer.retention.outlooks(0)
-        assert {row.rule for row in found.rows} == {Rule.LOG_START}
+        (found,) = await bench.tierer.retention.preview(0)
+        assert {row.rule for row in found.rows} == {RetentionRule.LOG_START}
         assert all(row.at_ms == bench.clock.now_ms() + DAY_MS for row in found.rows)
         assert found.remote_bytes == sum(row.bytes for row in found.rows) > 0
         assert (found.local_bytes, found.log_bytes) == (0, 0)
 
-        assert await bench.tierer.retention.outlooks(0, "another") == ()
+        assert await bench.tierer.retention.preview(0, "another") == ()
 
     drive(tmp_path, work)
 
@@ -95,7 +95,7 @@ def test_a_later_look_decides_what_an_earlier_one_foretold(case: tuple[Partition
     remote = ranges(partition, copied)
     committed = [(one.base, one.next_base) for one in remote]
     then_ms = NOW_MS + later_ms
-    leaving = total_going(partition, remote, now_ms=NOW_MS, until_ms=then_ms)
+    leaving = plan_total_retention(partition, remote, now_ms=NOW_MS, until_ms=then_ms)
     assert [one.at_ms for one in leaving] == sorted(one.at_ms for one in leaving)
     assert all(NOW_MS <= one.at_ms <= then_ms for one in leaving)
     end = leaving[-1].segment.next_base if leaving else partition.log_start
@@ -105,7 +105,7 @@ def test_a_later_look_decides_what_an_earlier_one_foretold(case: tuple[Partition
         if one.at_ms > NOW_MS:
             assert log_start_target(partition, remote, now_ms=one.at_ms - 1) < one.segment.next_base
 
-    going, staying = local_going(partition, committed, now_ms=NOW_MS, until_ms=then_ms, leaving=leaving)
+    going, staying = plan_local_retention(partition, committed, now_ms=NOW_MS, until_ms=then_ms, leaving=leaving)
     moved = replace(partition, log_start=end)
     local = going[-1].segment.next_base if going else partition.local_start
     assert local == local_start_target(moved, committed, now_ms=then_ms)
@@ -117,23 +117,23 @@ def test_a_future_timestamp_keeps_nothing_longer_than_its_append_time() -> None:
     far = replace(made, closed=tuple(replace(one, largest_timestamp_ms=4_102_444_800_000) for one in made.closed))
     appended_ms = made.closed[0].append_ms
     for remote in ([], ranges(far, 1)):
-        (going,) = total_going(far, remote, now_ms=appended_ms, until_ms=NOW_MS)
-        assert (going.rule, going.at_ms) == (Rule.TIME, appended_ms + 1001)
-    told = outlook_of_untiered(far, [going], now_ms=appended_ms, within_ms=0)
+        (going,) = plan_total_retention(far, remote, now_ms=appended_ms, until_ms=NOW_MS)
+        assert (going.rule, going.at_ms) == (RetentionRule.TIME, appended_ms + 1001)
+    told = preview_untiered(far, [going], now_ms=appended_ms, within_ms=0)
     assert (told.future_segments, told.future_ms) == (1, 4_102_444_800_000)
     assert not told.is_empty
-    assert outlook_of_untiered(made, [], now_ms=NOW_MS, within_ms=0).is_empty
-    (going,), _ = local_going(far, [(0, 10)], now_ms=appended_ms, until_ms=NOW_MS)
-    assert (going.rule, going.at_ms) == (Rule.LOCAL_TIME, appended_ms + 501)
+    assert preview_untiered(made, [], now_ms=NOW_MS, within_ms=0).is_empty
+    (going,), _ = plan_local_retention(far, [(0, 10)], now_ms=appended_ms, until_ms=NOW_MS)
+    assert (going.rule, going.at_ms) == (RetentionRule.LOCAL_TIME, appended_ms + 501)
 
 
 def test_what_a_limit_would_let_go_but_the_bucket_lacks_is_named() -> None:
     made = view(100, 100, settings=settings(local_retention_ms=500))
-    going, staying = local_going(made, [(0, 10)], now_ms=NOW_MS)
+    going, staying = plan_local_retention(made, [(0, 10)], now_ms=NOW_MS)
     assert [one.segment.base for one in going] == [0]
     assert staying is not None
-    assert (staying.segment.base, staying.copied, staying.rule) == (10, False, Rule.LOCAL_TIME)
+    assert (staying.segment.base, staying.copied, staying.rule) == (10, False, RetentionRule.LOCAL_TIME)
     kept = TopicSettings(local_retention_ms=None)
-    _, staying = local_going(replace(made, settings=kept), [(0, 20)], now_ms=NOW_MS)
+    _, staying = plan_local_retention(replace(made, settings=kept), [(0, 20)], now_ms=NOW_MS)
     assert staying is not None
     assert (staying.copied, staying.due_ms, staying.rule) == (True, None, None)

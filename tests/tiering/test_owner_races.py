@@ -19,14 +19,14 @@ from tierd.config.topic import DAY_MS
 from tierd.remote.keyring import NO_KEYS
 from tierd.remote.memory import MemoryStore
 from tierd.remote.open import Bucket
-from tierd.remote.owner import newest_claim
+from tierd.remote.owner import read_newest_claim
 from tierd.remote.view import ClaimState
 from tierd.tiering.lifecycle import CopyState
 from tierd.tiering.ownership import COMMIT_WITHIN_MS
 from tierd.tiering.verbs import Outcome
-from tierd.tiering.verify.run import Verify
+from tierd.tiering.verify.run import Verifier
 from tierd.tiering.verify.spending import Budget
-from tierd.tiering.verify.standing import Standing
+from tierd.tiering.verify.standing import VerifyCheckpoint
 from tierd.tiering.verify.verdicts import Verdict
 
 _CHANGES = ("put", "put_part", "complete", "delete")
@@ -65,7 +65,9 @@ async def race(root: Path, dice: Random, bucket: Bucket | None = None) -> None:
         (root / name / "data").mkdir(parents=True)
     old, new = (Bench(root / name, store, clock, keys=keys) for name in ("old", "new"))
     for bench in (old, new):
-        bench.tierer.state.options = replace(bench.options, silence_ms=DAY_MS)  # while the other one makes time pass
+        bench.tierer.context.options = replace(
+            bench.options, startup_timeout_ms=DAY_MS
+        )  # while the other one makes time pass
     view = old.adopt("codec-none-0", replace(SETTINGS, retention_ms=None))
     shutil.copytree(view.directory, root / "new" / "data" / view.directory.name)
     new.local.views[view.id] = view
@@ -83,7 +85,7 @@ async def race(root: Path, dice: Random, bucket: Bucket | None = None) -> None:
             await old.copy()
             await old.tierer.publisher.tick()
             await old.tierer.retention.tick()
-            if old.tierer.state.claim.state is ClaimState.LOST:
+            if old.tierer.context.claim.state is ClaimState.LOST:
                 return
         signal.come.set()
 
@@ -91,7 +93,7 @@ async def race(root: Path, dice: Random, bucket: Bucket | None = None) -> None:
     await old_at_work()
     await taking
     clock.advance(COMMIT_WITHIN_MS)
-    await old.tierer.state.ownership.verify()
+    await old.tierer.context.ownership.verify()
     assert (await new.copy()).outcome is Outcome.DONE
     await new.tierer.publisher.tick()
     await the_loser_is_harmless(old, new)
@@ -102,17 +104,17 @@ async def race(root: Path, dice: Random, bucket: Bucket | None = None) -> None:
 
 async def the_loser_is_harmless(old: Bench, new: Bench) -> None:
     """It knows and says that it has lost, and changes nothing any more."""
-    claim = newest_claim(new.store, new.keys)
+    claim = read_newest_claim(new.store, new.keys)
     assert claim is not None
-    assert (old.tierer.state.claim.state, new.tierer.state.claim.state) == (ClaimState.LOST, ClaimState.HELD)
-    assert claim.epoch == new.tierer.state.claim.epoch > old.tierer.state.claim.epoch
+    assert (old.tierer.context.claim.state, new.tierer.context.claim.state) == (ClaimState.LOST, ClaimState.HELD)
+    assert claim.epoch == new.tierer.context.claim.epoch > old.tierer.context.claim.epoch
     assert old.local.claims[-1].state is ClaimState.LOST
     before = {info.key: info.etag for info in new.store.list(new.keys.prefix)}
     await old.copy()
     await old.tierer.publisher.tick()
     await old.tierer.retention.tick()
-    await old.tierer.retention.deleting.tick()
-    await old.tierer.sweep.run(dry=False)
+    await old.tierer.retention.deleter.tick()
+    await old.tierer.sweeper.run(dry=False)
     assert {info.key: info.etag for info in new.store.list(new.keys.prefix)} == before
 
 
@@ -126,8 +128,8 @@ def one_history(owner: Bench, part: PartitionId, end: int) -> None:
         reached = one.next_base
     assert reached == end
     bucket = Bucket(owner.store, owner.keys, "memory:", NO_KEYS)
-    fresh = Standing(url="memory:", deep=True, percent=100)
-    report = Verify(
+    fresh = VerifyCheckpoint(url="memory:", deep=True, percent=100)
+    report = Verifier(
         bucket, SystemClock(), fresh, budget=Budget(), threads=1, keep=lambda _: None, report=lambda _: None
     ).run()
     assert report.verdict is not Verdict.FAILURE, report

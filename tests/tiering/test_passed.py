@@ -8,7 +8,7 @@ import pytest
 from kit.tierer_bench import SETTINGS, Bench, drive, who
 from tierd.config.topic import DAY_MS
 from tierd.storage.view import PartitionView
-from tierd.tiering.passed import may_have_passed
+from tierd.tiering.passed import may_have_expired
 from tierd.tiering.verbs import Outcome
 
 
@@ -63,7 +63,7 @@ def test_the_border_of_size(tmp_path: Path, more: int) -> None:
     async def work(bench: Bench) -> None:
         view = bench.adopt("codec-none-0")
         view = replace(view, settings=replace(SETTINGS, retention_bytes=_bytes_behind(view, 0) + more))
-        assert may_have_passed(view, None, 0) is (more <= 0)
+        assert may_have_expired(view, None, 0) is (more <= 0)
 
     drive(tmp_path, work)
 
@@ -72,6 +72,6 @@ def test_the_border_of_size(tmp_path: Path, more: int) -> None:
 def test_the_border_of_time(tmp_path: Path, more: int) -> None:
     async def work(bench: Bench) -> None:
         view = bench.adopt("codec-none-0", replace(SETTINGS, retention_ms=1000))
-        assert may_have_passed(view, None, view.closed[0].age_anchor_ms + 1000 + more) is (more > 0)
+        assert may_have_expired(view, None, view.closed[0].age_anchor_ms + 1000 + more) is (more > 0)
 
     drive(tmp_path, work)

@@ -14,7 +14,7 @@ from tierd.config.state_files import PAUSED
 from tierd.remote.memory import MemoryStore
 from tierd.remote.store import ObjectInfo
 from tierd.storage.disk import PosixDisk
-from tierd.tiering.pausing import Pause, keep_pause, read_pause
+from tierd.tiering.pausing import Pause, read_pause, save_pause
 from tierd.tiering.verbs import Outcome
 
 PAUSE = Pause(since_ms=1_700_000_000_000, why="the line is needed")
@@ -55,7 +55,7 @@ def test_a_dry_run_changes_nothing_and_a_second_pause_keeps_the_first(tmp_path: 
         for dry, before, after in ((True, None, PAUSE), (False, None, PAUSE)):
             found = await bench.tierer.pause(PAUSE, dry=dry)
             assert (found.before, found.after) == (before, after)
-            assert (bench.tierer.state.paused is None) is dry
+            assert (bench.tierer.context.paused is None) is dry
         later = Pause(since_ms=PAUSE.since_ms + 1, why="")
         assert (await bench.tierer.pause(later, dry=False)).after == PAUSE
         assert (await bench.tierer.pause(None, dry=True)).after is None
@@ -70,8 +70,8 @@ def test_pauses_and_resumes_at_once_leave_file_and_memory_agreed(tmp_path: Path)
         for last in (PAUSE, None):
             asked = [None if number % 3 else replace(PAUSE, since_ms=number) for number in range(30)]
             await asyncio.gather(*(bench.tierer.pause(one, dry=False) for one in [*asked, last]))
-            assert bench.tierer.state.paused == read_pause(tmp_path / "state" / PAUSED)
-            assert (bench.tierer.state.paused is None) is (last is None)
+            assert bench.tierer.context.paused == read_pause(tmp_path / "state" / PAUSED)
+            assert (bench.tierer.context.paused is None) is (last is None)
 
     drive(tmp_path, work)
 
@@ -83,7 +83,7 @@ class _Interrupted(MemoryStore):
 
     def put(self, key: str, *args: Any, **how: Any) -> ObjectInfo:
         if key.endswith(".log") and self.bench is not None:
-            self.bench.tierer.state.paused, self.bench = PAUSE, None
+            self.bench.tierer.context.paused, self.bench = PAUSE, None
         return super().put(key, *args, **how)
 
 
@@ -115,13 +115,13 @@ def test_a_file_that_cannot_be_read_holds_copies_too(tmp_path: Path, raw: bytes)
     found = read_pause(path)
     assert found is not None
     assert "cannot be read" in str(found)
-    keep_pause(path, None, PosixDisk())
+    save_pause(path, None, PosixDisk())
     assert read_pause(path) is None
 
 
 def test_a_pause_is_durable_when_it_is_said(tmp_path: Path) -> None:
     disk = ModelDisk(tmp_path)
-    keep_pause(tmp_path / PAUSED, PAUSE, disk)
+    save_pause(tmp_path / PAUSED, PAUSE, disk)
     disk.cut()
     disk.lose_unsynced()
     assert read_pause(tmp_path / PAUSED) == PAUSE

@@ -63,7 +63,7 @@ async def archived(root, *, restart, settings=NO_DELAY):
 
 
 async def until_claim(bench, condition):
-    await bench.local.until(lambda: condition(bench.tierer.state.claim))
+    await bench.local.until(lambda: condition(bench.tierer.context.claim))
 
 
 @pytest.mark.parametrize(
@@ -78,7 +78,7 @@ def test_pending_claim_shows_the_last_error(tmp_path, error):
             assert claim.state is ClaimState.PENDING
             assert str(error) in claim.detail
             assert str(error) in (await bench.copy()).detail
-            assert str(error) in bench.tierer.copying.waiting(view.id).detail
+            assert str(error) in bench.tierer.scheduler.waiting(view.id).detail
             fail_all(bench, RemoteUnavailable("a later error"))
             await until_claim(bench, lambda claim: "a later error" in claim.detail)
 
@@ -97,12 +97,12 @@ def test_error_while_pending_does_not_lose_the_claim(tmp_path, error):
             await bench.open(who())
             recover(bench.store) if error is None else fail_all(bench, error)
             await until_claim(bench, lambda claim: "down" not in claim.detail)
-            assert bench.tierer.state.claim.state is ClaimState.PENDING
+            assert bench.tierer.context.claim.state is ClaimState.PENDING
             bench.store.keep(KEYS.archive, raw, None)
             recover(bench.store)
             await until_claim(bench, lambda claim: claim.state is not ClaimState.PENDING)
-            assert bench.tierer.state.claim.state is ClaimState.HELD
-            assert bench.tierer.state.failures.current() == []
+            assert bench.tierer.context.claim.state is ClaimState.HELD
+            assert bench.tierer.context.failures.current() == []
 
     asyncio.run(work())
 
@@ -121,7 +121,7 @@ def test_retention_frees_a_full_bucket(tmp_path, restart):
             await bench.tierer.retention.tick()
             await bench.tierer.delete_expired()
             assert bases(bench) == [one.base for one in view.closed[2:]]
-            assert any("to free space" in one.error for one in bench.tierer.state.failures.current())
+            assert any("to free space" in one.error for one in bench.tierer.context.failures.current())
 
             recover(bench.store)
             await until_claim(bench, lambda claim: claim.state is ClaimState.HELD)
@@ -153,7 +153,7 @@ def test_full_bucket_is_not_freed_when_unsafe(tmp_path, obstacle):
             fill(bench.store)
             epoch = (await bench.open(who())).claim.epoch
             if obstacle == "other owner":
-                other = replace(owner.newest_claim(bench.store, KEYS), epoch=epoch + 1, holder=who("other").holder)
+                other = replace(owner.read_newest_claim(bench.store, KEYS), epoch=epoch + 1, holder=who("other").holder)
                 scratch = MemoryStore(bench.clock)
                 owner.put_claim(scratch, KEYS, other)
                 raw = scratch.get(KEYS.owner(other.epoch))

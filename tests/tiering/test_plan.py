@@ -9,20 +9,20 @@ from hypothesis import strategies as st
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.config.topic import TopicSettings
 from tierd.remote.view import ClaimState
-from tierd.storage.retention import may_let_go
+from tierd.storage.retention import may_have_expired_segments
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.plan import (
-    CopyFacts,
+    UploadInputs,
     local_start_target,
     log_start_target,
-    plan_copy,
-    thin_to,
+    plan_uploads,
+    truncated_segments_end,
     uncopied,
     why_waiting,
 )
 
 NOW_MS = 1_700_000_000_000
-HELD = CopyFacts(claim=ClaimState.HELD, copied_to=None, loaded=True)
+HELD = UploadInputs(claim=ClaimState.HELD, copied_to=None, loaded=True)
 
 
 def view(*sizes: int, **facts: object) -> PartitionView:
@@ -101,7 +101,7 @@ def test_copies_are_closed_stable_flushed_and_contiguous(case: tuple[PartitionVi
     partition, copied = case
     copied_to = partition.closed[copied - 1].next_base if copied else None
     state = replace(HELD, copied_to=copied_to)
-    plan = plan_copy(partition, state)
+    plan = plan_uploads(partition, state)
     pending = uncopied(partition, copied_to)
     assert plan.segments == pending[: len(plan.segments)]
     for segment in plan.segments:
@@ -109,8 +109,8 @@ def test_copies_are_closed_stable_flushed_and_contiguous(case: tuple[PartitionVi
     if len(plan.segments) < len(pending):
         assert plan.waiting is not None
     for claim in (ClaimState.PENDING, ClaimState.LOST):
-        assert plan_copy(partition, replace(state, claim=claim)).segments == ()
-    assert plan_copy(partition, replace(state, loaded=False)).segments == ()
+        assert plan_uploads(partition, replace(state, claim=claim)).segments == ()
+    assert plan_uploads(partition, replace(state, loaded=False)).segments == ()
 
 
 @given(partitions(), st.booleans())
@@ -145,7 +145,7 @@ def test_total_retention_keeps_what_its_limits_promise(case: tuple[PartitionView
     assert target == log_start_target(partition, [], now_ms=NOW_MS)  # both tiers or one: no byte counts twice
     above = [one for one in remote if one.next_base > partition.log_start]
     remote_bytes = sum(one.size_bytes for one in above)
-    if not may_let_go(partition, above[0] if above else None, remote_bytes, now_ms=NOW_MS):
+    if not may_have_expired_segments(partition, above[0] if above else None, remote_bytes, now_ms=NOW_MS):
         assert target == partition.log_start, "the quick look misses nothing"
 
 
@@ -163,7 +163,7 @@ def test_a_limit_longer_than_time_itself_keeps_all() -> None:
 
 
 def test_a_segment_that_log_start_lies_in_is_copied_whole() -> None:
-    plan = plan_copy(view(100, 100, log_start=15), HELD)
+    plan = plan_uploads(view(100, 100, log_start=15), HELD)
     assert [one.base for one in plan.segments] == [10]
 
 
@@ -223,7 +223,7 @@ HOUR_MS = 3_600_000
 
 
 def test_nothing_is_copied_while_segments_are_cleaned() -> None:
-    plan = plan_copy(view(100, 100, cleaning=True), HELD)
+    plan = plan_uploads(view(100, 100, cleaning=True), HELD)
     assert plan.segments == ()
     assert plan.waiting is not None
     assert plan.waiting.reason == "cleaning"
@@ -232,26 +232,26 @@ def test_nothing_is_copied_while_segments_are_cleaned() -> None:
 def test_a_compacted_segment_waits_for_its_cleaning() -> None:
     made = view(100, 100, settings=COMPACTED, cleaned_to=10)
     soon = replace(HELD, now_ms=made.closed[0].append_ms + HOUR_MS)
-    plan = plan_copy(made, soon)
+    plan = plan_uploads(made, soon)
     assert [segment.base for segment in plan.segments] == [0]
     assert plan.waiting is not None
     assert plan.waiting.reason == "uncleaned"
-    assert plan_copy(replace(made, cleaned_to=20), soon).segments == made.closed
+    assert plan_uploads(replace(made, cleaned_to=20), soon).segments == made.closed
 
 
 def test_an_uncleaned_segment_is_copied_after_the_smaller_of_two_limits() -> None:
     made = view(100, settings=COMPACTED)
     closed_ms = made.closed[0].append_ms
-    assert plan_copy(made, replace(HELD, now_ms=closed_ms + 2 * HOUR_MS - 1)).segments == ()
-    assert plan_copy(made, replace(HELD, now_ms=closed_ms + 2 * HOUR_MS)).segments == made.closed
+    assert plan_uploads(made, replace(HELD, now_ms=closed_ms + 2 * HOUR_MS - 1)).segments == ()
+    assert plan_uploads(made, replace(HELD, now_ms=closed_ms + 2 * HOUR_MS)).segments == made.closed
     sooner = replace(made, settings=replace(COMPACTED, max_compaction_lag_ms=HOUR_MS))
-    assert plan_copy(sooner, replace(HELD, now_ms=closed_ms + HOUR_MS)).segments == made.closed
+    assert plan_uploads(sooner, replace(HELD, now_ms=closed_ms + HOUR_MS)).segments == made.closed
     never = replace(made, settings=replace(COMPACTED, tierd_archive_max_age_ms=None))
-    assert plan_copy(never, replace(HELD, now_ms=closed_ms + 1000 * HOUR_MS)).segments == ()
+    assert plan_uploads(never, replace(HELD, now_ms=closed_ms + 1000 * HOUR_MS)).segments == ()
 
 
 def test_a_topic_that_is_not_compacted_waits_for_no_cleaning() -> None:
-    assert plan_copy(view(100), HELD).segments
+    assert plan_uploads(view(100), HELD).segments
 
 
 def copies(*sizes: int) -> list[SegmentView]:
@@ -264,14 +264,14 @@ def copies(*sizes: int) -> list[SegmentView]:
 
 def test_a_segment_with_fewer_bytes_than_its_copies_is_given_up() -> None:
     made = view(100, 100, 100)
-    assert thin_to(made, copies(100, 100, 100)) == 0
-    assert thin_to(made, copies(100, 101, 100)) == 20
-    assert thin_to(made, copies(100, 99, 100)) == 0
-    assert thin_to(made, [copies(100, 100, 101)[0]]) == 0
+    assert truncated_segments_end(made, copies(100, 100, 100)) == 0
+    assert truncated_segments_end(made, copies(100, 101, 100)) == 20
+    assert truncated_segments_end(made, copies(100, 99, 100)) == 0
+    assert truncated_segments_end(made, [copies(100, 100, 101)[0]]) == 0
     first, _, last = made.closed
     without = replace(made, closed=(replace(first, next_base=20), last))
-    assert thin_to(without, copies(100, 100, 100)) == 20
-    assert thin_to(without, copies(100)) == 0
+    assert truncated_segments_end(without, copies(100, 100, 100)) == 20
+    assert truncated_segments_end(without, copies(100)) == 0
     everywhere = [(0, 30)]
     assert local_start_target(made, everywhere, now_ms=NOW_MS, given_up=20) == 20
     assert local_start_target(made, [(10, 30)], now_ms=NOW_MS, given_up=20) == 0

@@ -17,29 +17,29 @@ from kit.ports import free_ports
 from tierd.base.clock import SystemClock
 from tierd.base.errors import RemoteUnavailable, StartRefused
 from tierd.base.ids import PartitionId, Uuid
-from tierd.config.model import S3, Remote
+from tierd.config.model import S3, RemoteSettings
 from tierd.config.topic import TopicSettings
-from tierd.remote.owner import Holder
+from tierd.remote.owner import ClaimHolder
 from tierd.remote.view import ClaimState, RemotePartition
 from tierd.storage.view import LogSlice, PartitionView
 from tierd.tiering import messages as m
-from tierd.tiering.heartbeat import Patience
-from tierd.tiering.link import TierLink
-from tierd.tiering.options import Identity, OpenRequest, TiererOptions
+from tierd.tiering.heartbeat import HeartbeatTimeouts
+from tierd.tiering.link import TiererClient
+from tierd.tiering.options import OpenRequest, RunIdentity, TiererOptions
 from tierd.tiering.own_session import OwnSession
-from tierd.tiering.verbs import Outcome, VerbProgress
+from tierd.tiering.verbs import CommandProgress, Outcome
 
 pytestmark = pytest.mark.slow
 
 SETTINGS = TopicSettings(index_interval_bytes=512, local_retention_ms=None)
 
 
-def identity(directory_id: str = "d" * 22) -> Identity:
-    holder = Holder(directory_id=directory_id, machine_id="m", inode=1)
-    return Identity(holder=holder, host="here", incarnation=Uuid(os.urandom(16)))
+def identity(directory_id: str = "d" * 22) -> RunIdentity:
+    holder = ClaimHolder(directory_id=directory_id, machine_id="m", inode=1)
+    return RunIdentity(holder=holder, host="here", incarnation=Uuid(os.urandom(16)))
 
 
-def open_request(who: Identity, *views: PartitionView, recover: bool = False) -> OpenRequest:
+def open_request(who: RunIdentity, *views: PartitionView, recover: bool = False) -> OpenRequest:
     return OpenRequest(views=views, topics=(), local_epoch=4, identity=who, recover=recover, claimed=None)
 
 
@@ -47,25 +47,29 @@ class Daemon:
     """A link, its local tier and a bucket below one directory."""
 
     def __init__(
-        self, root: Path, state: str = "state", remote: Remote | None = None, patience: Patience | None = None
+        self,
+        root: Path,
+        state: str = "state",
+        remote: RemoteSettings | None = None,
+        patience: HeartbeatTimeouts | None = None,
     ) -> None:
         self.root = root
         self.local = FolderTier()
         options = TiererOptions(
-            remote=remote or Remote(url=f"file:{root}/bucket"),
+            remote=remote or RemoteSettings(url=f"file:{root}/bucket"),
             state_dir=root / state,
-            silence_ms=2_000,
+            startup_timeout_ms=2_000,
             lock_wait_ms=1_000,
         )
-        self.link = TierLink(options, SystemClock(), patience=patience)
+        self.link = TiererClient(options, SystemClock(), patience=patience)
         self.local.changed = self.link.partition_changed
 
-    async def open(self, who: Identity, *, recover: bool = False):
+    async def open(self, who: RunIdentity, *, recover: bool = False):
         request = open_request(who, *self.local.views.values(), recover=recover)
         return await self.link.start(OwnSession(self.link, self.local, request))
 
 
-async def restarted(link: TierLink) -> None:
+async def restarted(link: TiererClient) -> None:
     """The tierer that runs now ends, and another one is open."""
     await link._child.exited.wait()
     await link.running.wait()
@@ -77,7 +81,7 @@ def content(got: LogSlice) -> bytes:
     return data
 
 
-async def closed_part(link: TierLink, view: PartitionView) -> bytes:
+async def closed_part(link: TiererClient, view: PartitionView) -> bytes:
     """Everything below the active segment, read piece by piece."""
     got, offset = b"", view.log_start
     while offset < view.active_base:
@@ -106,7 +110,7 @@ def test_copies_evicts_and_reads_back(tmp_path: Path) -> None:
         assert report.claim.epoch == 5
         assert all(report.remotes[view.id].copied_to is None for view in views)
 
-        seen: list[VerbProgress] = []
+        seen: list[CommandProgress] = []
         result = await daemon.link.run_command(m.Copy(), seen.append)
         assert (result.outcome, result.left) == (Outcome.DONE, ())
         assert seen
@@ -155,13 +159,13 @@ def test_a_killed_tierer_is_started_again_and_goes_on(tmp_path: Path) -> None:
 
 def test_a_tierer_that_hangs_is_ended_and_another_goes_on(tmp_path: Path) -> None:
     async def run() -> None:
-        hasty = Patience(every_ms=50, look_ms=50, silent_ms=200, end_ms=10_000)
+        hasty = HeartbeatTimeouts(interval_ms=50, tick_ms=50, report_after_ms=200, kill_after_ms=10_000)
         daemon = Daemon(tmp_path, patience=hasty)
         view = daemon.local.adopt(golden("kafka") / "clean" / "codec-none-0", tmp_path / "data", SETTINGS)
         report = await daemon.open(identity())
         hanging = daemon.link.pid
         assert hanging is not None
-        assert daemon.link.trouble is None
+        assert daemon.link.problem is None
         os.kill(hanging, signal.SIGSTOP)
         copying = asyncio.ensure_future(daemon.link.call(m.Copy()))
         with pytest.raises(RemoteUnavailable):
@@ -169,7 +173,7 @@ def test_a_tierer_that_hangs_is_ended_and_another_goes_on(tmp_path: Path) -> Non
         await restarted(daemon.link)
         assert daemon.link.restarts == 1
         assert daemon.link.pid != hanging
-        assert (daemon.link.claim, daemon.link.trouble) == (report.claim, None)
+        assert (daemon.link.claim, daemon.link.problem) == (report.claim, None)
         assert (await daemon.link.call(m.Copy())).outcome is Outcome.DONE
         remote = daemon.link.remote_partition(view.id)
         assert remote is not None
@@ -234,7 +238,7 @@ def test_a_silent_bucket_gives_a_pending_claim_that_is_held_later(tmp_path: Path
     s3 = S3(endpoint=f"http://127.0.0.1:{port}", region="us-east-1", access_key_id="a", secret_access_key="b")
 
     async def run() -> None:
-        daemon = Daemon(tmp_path, remote=Remote(url="s3://archive/p/", s3=s3, request_timeout_ms=500))
+        daemon = Daemon(tmp_path, remote=RemoteSettings(url="s3://archive/p/", s3=s3, request_timeout_ms=500))
         view = daemon.local.adopt(golden("kafka") / "clean" / "codec-none-0", tmp_path / "data", SETTINGS)
         report = await daemon.open(identity())
         assert (report.claim.state, report.claim.epoch) == (ClaimState.PENDING, 1_005)
@@ -317,9 +321,9 @@ def test_what_comes_right_behind_the_answer_of_the_start_is_newer_than_that(tmp_
             super().remote_changed(remote)
 
     async def run() -> None:
-        options = TiererOptions(remote=Remote(url=f"file:{tmp_path}/bucket"), state_dir=tmp_path)
+        options = TiererOptions(remote=RemoteSettings(url=f"file:{tmp_path}/bucket"), state_dir=tmp_path)
         command = (sys.executable, "-c", _IN_ONE_BREATH, str(said))
-        link = TierLink(options, SystemClock(), command=command)
+        link = TiererClient(options, SystemClock(), command=command)
         report = await link.start(OwnSession(link, Busy(), open_request(identity())))
         assert report.claim.state is ClaimState.PENDING
         assert link.claim.state is ClaimState.HELD

@@ -11,7 +11,7 @@ from tierd.remote.memory import MemoryStore
 from tierd.remote.owner import CLAIM, OwnerClaim
 from tierd.remote.view import ClaimState
 from tierd.storage.view import PartitionView
-from tierd.tiering.losses import gone
+from tierd.tiering.losses import describe_missing
 from tierd.tiering.recommit import lacks_only_manifest
 from tierd.tiering.rows import CatalogSegment
 from tierd.tiering.verbs import Outcome
@@ -22,7 +22,7 @@ async def _bare(bench: Bench) -> tuple[PartitionView, CatalogSegment, bytes]:
     view = bench.adopt("txn-0")
     await bench.open(who())
     await bench.copy()
-    await bench.tierer.verbs.evict(no_report)
+    await bench.tierer.commands.evict(no_report)
     await bench.tierer.publisher.tick()
     row = bench.catalog.segments(view.id)[1]
     raw = bench.store.get(row.remote.manifest_key)
@@ -45,7 +45,7 @@ def test_it_is_there_again_and_nothing_counts_as_lost(tmp_path: Path) -> None:
         assert bench.objects() == {*objects, row.remote.manifest_key}
         _same(bench, row, raw)
         assert bench.local.remotes[view.id].lost == ()
-        assert await bench.tierer.retention.whole(view.id, view.log_start, view.local_start)
+        assert await bench.tierer.retention.verify_remote_range(view.id, view.log_start, view.local_start)
 
     drive(tmp_path, work)
 
@@ -80,10 +80,10 @@ def test_what_the_disk_has_is_copied_again_and_what_only_the_manifest_knew_stays
         await bench.open(who())
         await bench.copy()
         row = bench.catalog.segments(view.id)[1]
-        why, evicted = gone(row.remote.manifest_key), replace(view, closed=())
+        why, evicted = describe_missing(row.remote.manifest_key), replace(view, closed=())
         assert lacks_only_manifest(row, why, evicted)
         assert not lacks_only_manifest(row, why, view)
-        assert not lacks_only_manifest(row, gone(row.remote.log_key), evicted)
+        assert not lacks_only_manifest(row, describe_missing(row.remote.log_key), evicted)
         assert not lacks_only_manifest(replace(row, released_ms=1), why, evicted)
         for changed in (replace(row.remote, stored_bytes=5), replace(row.remote, key_id="k")):
             assert not lacks_only_manifest(replace(row, remote=changed), why, evicted)
@@ -97,9 +97,9 @@ def test_who_has_lost_the_bucket_writes_none(tmp_path: Path) -> None:
         other = who("other")
         later = OwnerClaim(epoch=99, incarnation=other.incarnation, holder=other.holder, host="b", claimed_ms=1)
         bench.store.keep(KEYS.owner(99), CLAIM.encode(later), None)
-        bench.tierer.state.ownership.verified_ms = None
-        assert not await bench.tierer.integrity.repair_manifest(view, row, gone(row.remote.manifest_key))
-        assert bench.tierer.state.claim.state is ClaimState.LOST
+        bench.tierer.context.ownership.verified_ms = None
+        assert not await bench.tierer.integrity.repair_manifest(view, row, describe_missing(row.remote.manifest_key))
+        assert bench.tierer.context.claim.state is ClaimState.LOST
         assert row.remote.manifest_key not in bench.objects()
 
     drive(tmp_path, work)
@@ -114,7 +114,7 @@ def test_a_torn_local_segment_makes_way_for_it(tmp_path: Path) -> None:
         bench.store.delete([row.remote.manifest_key])
         torn = [replace(one, size_bytes=1) if one.base == row.remote.base else one for one in view.closed]
         bench.local.set(view.id, closed=tuple(torn))
-        assert (await bench.tierer.verbs.evict(no_report)).outcome is Outcome.DONE
+        assert (await bench.tierer.commands.evict(no_report)).outcome is Outcome.DONE
         assert bench.local.views[view.id].local_start == view.active_base
 
     drive(tmp_path, work)

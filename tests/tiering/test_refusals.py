@@ -14,7 +14,7 @@ from tierd.remote import crc
 from tierd.remote.memory import MemoryStore
 from tierd.remote.store import DeleteOutcome
 from tierd.tiering.lifecycle import CopyState
-from tierd.tiering.refusals import Refusals
+from tierd.tiering.refusals import RefusedDeletes
 from tierd.tiering.verbs import Outcome
 
 UNTIL_MS = 1_800_000_000_000
@@ -56,11 +56,11 @@ def test_what_is_locked_stays_is_told_and_tried_again_in_a_day(tmp_path: Path) -
         store = Guarded(clock)
         store.locked = (".log",)
         bench, part = await _released(tmp_path, store, clock)
-        await bench.tierer.retention.deleting.tick()
+        await bench.tierer.retention.deleter.tick()
         stuck = bench.catalog.in_state(CopyState.DELETE_STARTED)
         assert stuck
         assert {key.rpartition(".")[2] for key in bench.objects()} == {"log"}, "manifests went first, then indexes"
-        (told,) = bench.tierer.state.refusals.known()
+        (told,) = bench.tierer.context.refusals.current()
         assert (told.where, told.objects) == ("codec-none-0", f"{len(stuck)} segments")
         assert (told.why, told.until_ms) == ("AccessDenied: locked", UNTIL_MS)
         assert told.again_ms == clock.now_ms() + DAY_MS
@@ -68,15 +68,15 @@ def test_what_is_locked_stays_is_told_and_tried_again_in_a_day(tmp_path: Path) -
         asked = store.deletes
         for _ in range(50):
             clock.advance(60_000)
-            await bench.tierer.retention.deleting.tick()
+            await bench.tierer.retention.deleter.tick()
         assert store.deletes == asked, "a minute's tick asks nothing of what is refused"
-        assert Refusals(bench.catalog).known() == [told], "a restart knows it, too"
+        assert RefusedDeletes(bench.catalog).current() == [told], "a restart knows it, too"
         store.locked = ()
         clock.advance(DAY_MS)
-        await bench.tierer.retention.deleting.tick()
+        await bench.tierer.retention.deleter.tick()
         assert bench.objects() == set()
         assert bench.catalog.segments(part) == []
-        assert bench.tierer.state.refusals.known() == Refusals(bench.catalog).known() == []
+        assert bench.tierer.context.refusals.current() == RefusedDeletes(bench.catalog).current() == []
         await bench.close()
 
     asyncio.run(work())
@@ -88,27 +88,27 @@ def test_a_sweep_tells_what_is_refused_and_tries_it_at_once(tmp_path: Path) -> N
         store = Guarded(clock)
         store.locked = (".log", "probe-1")
         bench, _ = await _released(tmp_path, store, clock)
-        await bench.tierer.retention.deleting.tick()
+        await bench.tierer.retention.deleter.tick()
         store.put("p/tierd/probe-1", b"x", crc32c=crc.crc32c(b"x"))
         clock.advance(DAY_MS // 2)
         before = store.deletes
-        by_clock = await bench.tierer.sweep.run(dry=False)
+        by_clock = await bench.tierer.sweeper.run(dry=False)
         assert store.deletes == before, "the sweep by the clock leaves refused segments alone; the probe is too young"
         assert [one.where for one in by_clock.refused] == ["codec-none-0"]
         clock.advance(DAY_MS // 2 - 1)
         store.put("p/tierd/probe-2", b"x", crc32c=crc.crc32c(b"x"))
         clock.advance(1)
-        swept = await bench.tierer.sweep.run(dry=False)
+        swept = await bench.tierer.sweeper.run(dry=False)
         assert swept.outcome is Outcome.FAILED
         assert [(row.keys, row.refused, row.until_ms) for row in swept.rows if row.refused] == [
             (("p/tierd/probe-1",), "AccessDenied: locked", UNTIL_MS)
         ]
         assert {one.where for one in swept.refused} == {"codec-none-0", "the sweep"}
         store.locked = ()
-        asked = await bench.tierer.sweep.run(dry=False, retry=True)
+        asked = await bench.tierer.sweeper.run(dry=False, retry=True)
         assert (asked.outcome, asked.gone) == (Outcome.DONE, 1)
         assert asked.refused == (), "what was refused is due now"
-        await bench.tierer.retention.deleting.tick()
+        await bench.tierer.retention.deleter.tick()
         assert bench.objects() == set()
         await bench.close()
 

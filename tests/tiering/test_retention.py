@@ -51,7 +51,7 @@ def test_what_the_disk_has_lost_since_it_was_copied_is_left_to_the_bucket(tmp_pa
         bench.local.set(view.id, closed=hole)
         await bench.tierer.retention.tick()
         assert bench.local.views[view.id].closed == hole  # it has not begun: it may be of another history
-        bench.local.set(view.id, closed=hole, leader_epoch=bench.tierer.state.claim.epoch)
+        bench.local.set(view.id, closed=hole, leader_epoch=bench.tierer.context.claim.epoch)
         await bench.local.until(lambda: bench.local.views[view.id].closed == tuple(others))
         assert bench.local.views[view.id].local_start == gone.next_base
         assert bench.local.views[view.id].log_start == 0
@@ -75,10 +75,10 @@ def test_total_retention_moves_log_start_first_and_deletes_after_the_delay(tmp_p
         assert remote.deleting_bytes > 0
         objects = bench.objects()
 
-        await bench.tierer.retention.deleting.tick()
+        await bench.tierer.retention.deleter.tick()
         assert bench.objects() == objects  # the delay has not passed
         bench.clock.advance(DAY_MS)
-        await bench.tierer.retention.deleting.tick()
+        await bench.tierer.retention.deleter.tick()
         head = read_head(bench.store, KEYS, "codec-none", view.id.topic_id, 0)
         assert head is not None
         assert head.head.log_start == log_start
@@ -97,11 +97,11 @@ def test_nothing_goes_while_the_clock_is_in_doubt(tmp_path: Path) -> None:
         bench.clock.step_wall(30 * DAY_MS)
         await bench.tierer.retention.tick()
         assert bench.local.views[view.id].closed == view.closed
-        result = await bench.tierer.verbs.evict(no_report)
+        result = await bench.tierer.commands.evict(no_report)
         assert result.outcome is Outcome.FAILED
         assert "jumped" in result.detail
         bench.clock.step_wall(-30 * DAY_MS)
-        assert (await bench.tierer.verbs.evict(no_report)).outcome is Outcome.DONE
+        assert (await bench.tierer.commands.evict(no_report)).outcome is Outcome.DONE
         assert bench.local.views[view.id].closed == ()
 
     drive(tmp_path, work)
@@ -121,11 +121,11 @@ def test_deletes_that_were_begun_go_on_after_a_failure(tmp_path: Path) -> None:
                 raise RemoteUnavailable("gone for now")
 
         bench.store.before = refuse
-        await bench.tierer.retention.deleting.tick()
+        await bench.tierer.retention.deleter.tick()
         assert not [key for key in bench.objects() if key.endswith("manifest")]
         assert bench.catalog.in_state(CopyState.DELETE_STARTED)
         bench.store.before = lambda operation, key: None
-        await bench.tierer.retention.deleting.tick()
+        await bench.tierer.retention.deleter.tick()
         assert bench.objects() == set()
         assert bench.catalog.segments(view.id) == []
 

@@ -7,10 +7,10 @@ import pytest
 
 from kit.clock import FakeClock
 from kit.tierer_bench import Bench, drive, who
-from tierd.storage.reserve import is_scarce
+from tierd.storage.reserve import is_low_on_space
 from tierd.storage.view import SegmentView
-from tierd.tiering.room import Room
-from tierd.tiering.status import sentences
+from tierd.tiering.room import DiskSpaceMonitor
+from tierd.tiering.status import status_notes
 
 LIMIT = 8000
 A, B = Path("/a"), Path("/b")
@@ -28,25 +28,25 @@ A, B = Path("/a"), Path("/b")
     ],
 )
 def test_the_borders(free_bytes: int, before: bool, scarce: bool) -> None:
-    assert is_scarce(free_bytes, LIMIT, before=before) is scarce
+    assert is_low_on_space(free_bytes, LIMIT, before=before) is scarce
 
 
 @pytest.mark.parametrize("limit", [None, 0])
 def test_without_a_limit_nothing_is_scarce(limit: int | None) -> None:
-    assert not is_scarce(0, limit, before=True)
+    assert not is_low_on_space(0, limit, before=True)
 
 
 def test_each_directory_has_its_own_stage() -> None:
     clock, free = FakeClock(), {A: LIMIT - 1, B: LIMIT}
-    room = Room(LIMIT, clock, free.__getitem__)
-    assert (room.scarce(A), room.scarce(B)) == (True, False)
+    room = DiskSpaceMonitor(LIMIT, clock, free.__getitem__)
+    assert (room.is_low(A), room.is_low(B)) == (True, False)
     free[A], free[B] = LIMIT, 0
-    assert (room.scarce(A), room.scarce(B)) == (True, False), "asked once a second"
+    assert (room.is_low(A), room.is_low(B)) == (True, False), "asked once a second"
     clock.advance(1000)
-    assert (room.scarce(A), room.scarce(B)) == (True, True)
+    assert (room.is_low(A), room.is_low(B)) == (True, True)
     free[A] = 2 * LIMIT
     clock.advance(1000)
-    assert (room.scarce(A), room.scarce(B)) == (False, True)
+    assert (room.is_low(A), room.is_low(B)) == (False, True)
 
 
 def test_a_disk_that_cannot_be_asked_changes_nothing() -> None:
@@ -57,21 +57,21 @@ def test_a_disk_that_cannot_be_asked_changes_nothing() -> None:
             raise OSError("gone")
         return free[path]
 
-    room = Room(LIMIT, clock, ask)
-    assert (room.scarce(A), room.scarce(B)) == (True, False)
+    room = DiskSpaceMonitor(LIMIT, clock, ask)
+    assert (room.is_low(A), room.is_low(B)) == (True, False)
     del free[A]
     clock.advance(5000)
-    assert room.scarce(A)
+    assert room.is_low(A)
 
 
 def test_it_says_what_happens_and_where_the_backlog_lies() -> None:
-    room = Room(LIMIT, FakeClock(), {A: 0, B: LIMIT}.__getitem__)
-    assert room.note(B, []) is None
+    room = DiskSpaceMonitor(LIMIT, FakeClock(), {A: 0, B: LIMIT}.__getitem__)
+    assert room.status_note(B, []) is None
     said = f"{A}: 0.0 MiB free, below tierd.disk.evict.bytes; evicting uploaded segments early; "
-    assert room.note(A, []) == said + "no closed segment awaits upload"
+    assert room.status_note(A, []) == said + "no closed segment awaits upload"
     segment = SegmentView(base=0, next_base=1, size_bytes=1024 * 1024, largest_timestamp_ms=None, append_ms=0)
     backlog = [("t-0", segment), ("u-1", segment), ("u-1", segment)]
-    assert room.note(A, backlog) == (
+    assert room.status_note(A, backlog) == (
         said + "3.0 MiB in 2 partitions await upload, the most in u-1: 2.0 MiB (see `tierd why u-1`)"
     )
 
@@ -82,20 +82,20 @@ def test_what_is_copied_leaves_early_and_nothing_else(tmp_path: Path) -> None:
         middle = view.closed[2].next_base
         bench.local.views[view.id] = replace(view, recovery_point=middle)
         free = {view.directory.parent: LIMIT}
-        bench.tierer.room = room = Room(LIMIT, bench.clock, free.__getitem__)
-        bench.tierer.retention._is_low_on_space = room.scarce
+        bench.tierer.disk_space = room = DiskSpaceMonitor(LIMIT, bench.clock, free.__getitem__)
+        bench.tierer.retention._is_low_on_space = room.is_low
         await bench.open(who())
         await bench.local.until(
             lambda: (row := bench.local.remotes.get(view.id)) is not None and row.copied_to == middle
         )
-        await bench.tierer.retention.room_tick()
+        await bench.tierer.retention.tick_if_low_on_space()
         assert bench.local.views[view.id].local_start == 0
         free[view.directory.parent] -= 1
         bench.clock.advance(1000)
-        await bench.tierer.retention.room_tick()
+        await bench.tierer.retention.tick_if_low_on_space()
         assert bench.local.views[view.id].local_start == middle
         tierer = bench.tierer
-        (said,) = sentences(tierer.state, tierer.copying, tierer.room, None)
+        (said,) = status_notes(tierer.context, tierer.scheduler, tierer.disk_space, None)
         assert "await upload, the most in codec-none-0" in said
         bench.local.set(view.id, recovery_point=view.active_base)  # the rest is copied, and goes without a look
         await bench.local.until(lambda: bench.local.views[view.id].local_start == view.active_base)

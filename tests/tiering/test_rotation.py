@@ -21,9 +21,9 @@ from tierd.remote.keyring import KeyRing
 from tierd.remote.memory import MemoryStore
 from tierd.remote.view import Claim, ClaimState
 from tierd.storage.view import PartitionView
-from tierd.tiering.losses import faults
-from tierd.tiering.rotation import Rotation
-from tierd.tiering.verbs import Outcome, VerbProgress
+from tierd.tiering.losses import fetch_faults
+from tierd.tiering.rotation import KeyRotation
+from tierd.tiering.verbs import CommandProgress, Outcome
 
 
 @cache
@@ -90,7 +90,7 @@ def key_ids(place: Place) -> set[str]:
 
 def test_only_the_data_keys_in_manifests_change(place: Place) -> None:
     before = place.objects("")
-    told: list[VerbProgress] = []
+    told: list[CommandProgress] = []
 
     async def work(bench: Bench, view: PartitionView) -> None:
         rotation = bench.tierer.rotation
@@ -98,7 +98,7 @@ def test_only_the_data_keys_in_manifests_change(place: Place) -> None:
         assert (planned.outcome, planned.segments) == (Outcome.DONE, len(view.closed))
         assert [(row.start, row.stop) for row in planned.planned] == [(0, view.active_base)]
         assert place.objects(".rsm-manifest") == {key: raw for key, raw in before.items() if "rsm-manifest" in key}
-        assert [(use.key_id, use.active, use.segments) for use in rotation.uses()] == [
+        assert [(use.key_id, use.active, use.segments) for use in rotation.list_keys()] == [
             ("new", True, 0),
             ("old", False, len(view.closed)),
         ]
@@ -107,7 +107,7 @@ def test_only_the_data_keys_in_manifests_change(place: Place) -> None:
         assert (result.outcome, result.segments) == (Outcome.DONE, len(view.closed))
         assert {name: place.store.head(name).metadata for name in metadata} == metadata
         rows = bench.catalog.segments(view.id)
-        assert faults(place.store, KEYS, rows) == {}
+        assert fetch_faults(place.store, KEYS, rows) == {}
         assert set(bench.catalog.key_uses()) == {"new"}
         again = await rotation.rotate(no_report)
         assert (again.outcome, again.segments) == (Outcome.DONE, 0)
@@ -204,7 +204,7 @@ def test_a_process_that_is_killed_at_any_write_leaves_a_rotation_that_goes_on(pl
 
     async def finished(bench: Bench, view: PartitionView) -> None:
         assert (await bench.tierer.rotation.rotate(no_report)).outcome is Outcome.DONE
-        assert faults(place.store, KEYS, bench.catalog.segments(view.id)) == {}
+        assert fetch_faults(place.store, KEYS, bench.catalog.segments(view.id)) == {}
 
     for number, dies_at in enumerate((1, count // 2, count)):
         target = BOTH[(number + 1) % 2]
@@ -225,7 +225,7 @@ def test_what_another_run_had_done_is_only_noted(place: Place) -> None:
         rows = bench.catalog.segments(view.id)
         await bench.tierer.rotation.rotate(no_report)
         for row in rows:
-            bench.catalog.rewrapped(row, "old", row.manifest_bytes)
+            bench.catalog.record_rewrap(row, "old", row.manifest_bytes)
         before = place.objects(".rsm-manifest")
         result = await bench.tierer.rotation.rotate(no_report)
         assert (result.outcome, result.segments) == (Outcome.DONE, len(rows))
@@ -246,7 +246,7 @@ def test_segments_that_are_gone_and_manifests_that_are_broken(place: Place) -> N
         assert result.detail.startswith("2 segments keep their old key: ")
         assert result.segments == len(rows) - 2
         assert place.store.get(broken) == raw
-        bench.catalog.deleting(rows[0])
+        bench.catalog.mark_delete_started(rows[0])
         result = await bench.tierer.rotation.rotate(no_report)
         assert result.detail.startswith("1 segments keep their old key: ")
         assert broken in result.detail
@@ -264,7 +264,7 @@ def test_missing_manifest_fails_rotation_until_it_is_restored(place: Place) -> N
             assert result.outcome is Outcome.FAILED
             assert missing in result.detail
             assert "the manifest is missing; keep key 'old'" in result.detail
-        assert {use.key_id: use.segments for use in rotation.uses()}["old"] == 1
+        assert {use.key_id: use.segments for use in rotation.list_keys()}["old"] == 1
         place.store.put(missing, backup, crc32c=crc32c(backup))
         assert (await rotation.rotate(no_report)).outcome is Outcome.DONE
         assert key_ids(place) == {"new"}
@@ -281,8 +281,8 @@ def test_without_an_active_key_or_the_claim_nothing_is_written(place: Place) -> 
             assert "remote.encryption.key.active" in result.detail
 
     async def lost(bench: Bench, view: PartitionView) -> None:
-        bench.tierer.state.claim_status.update(Claim(state=ClaimState.LOST, epoch=9, detail="taken"))
-        rotation: Rotation = bench.tierer.rotation
+        bench.tierer.context.claim_status.update(Claim(state=ClaimState.LOST, epoch=9, detail="taken"))
+        rotation: KeyRotation = bench.tierer.rotation
         assert (await rotation.rotate(no_report)).outcome is Outcome.LOST
 
     place.run(ring(*BOTH), idle)

@@ -68,7 +68,7 @@ def _start_over(
 
 async def _let_go(bench: Bench) -> None:
     await bench.tierer.retention.tick()
-    await bench.tierer.retention.deleting.tick()
+    await bench.tierer.retention.deleter.tick()
 
 
 @pytest.mark.parametrize("remembered", [True, False])
@@ -122,7 +122,7 @@ def test_the_owner_writes_it_again_and_keeps_its_bytes_once(tmp_path: Path) -> N
         bench.store.before = away
         for _ in range(3):
             await bench.tierer.publisher.tick()
-        assert bench.tierer.state.remote(view.id).rotten_head is not None
+        assert bench.tierer.context.remote(view.id).rotten_head is not None
         refuse[0] = False
         await bench.tierer.publisher.tick()
         head = _head(bench, view)

@@ -21,7 +21,7 @@ def test_a_job_that_waits_for_the_bucket_is_left_without_a_word(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def work(bench: Bench) -> None:
-        bench.tierer.state.options = replace(bench.options, owner_interval_ms=20)
+        bench.tierer.context.options = replace(bench.options, owner_interval_ms=20)
         await bench.open(who())
         loop, hangs, let_go = asyncio.get_running_loop(), asyncio.Event(), threading.Event()
 

@@ -10,7 +10,7 @@ from tierd.base.errors import RemoteUnavailable
 from tierd.config.topic import DAY_MS
 from tierd.storage.view import PartitionView
 from tierd.tiering.lifecycle import CopyState
-from tierd.tiering.losses import Losses
+from tierd.tiering.losses import LostSegments
 from tierd.tiering.rows import CatalogSegment
 from tierd.tiering.verbs import Outcome
 
@@ -30,7 +30,7 @@ def with_copy(
         await bench.open(who())
         await bench.copy()
         if evict:
-            await bench.tierer.verbs.evict(no_report)
+            await bench.tierer.commands.evict(no_report)
         await bench.tierer.retention.tick()
         await work(bench, bench.local.views[view.id], bench.catalog.segments(view.id)[2])
 
@@ -56,7 +56,7 @@ def test_a_broken_object_is_copied_again_while_the_disk_has_it(
         old = bench.catalog.segment(view.id, row.remote.base, row.remote.segment_id)
         assert old is not None
         assert old.state is CopyState.DELETE_STARTED
-        assert (await bench.tierer.verbs.evict(no_report)).outcome is Outcome.DONE
+        assert (await bench.tierer.commands.evict(no_report)).outcome is Outcome.DONE
 
     with_copy(tmp_path, work)
 
@@ -70,12 +70,12 @@ def test_without_the_disk_it_stays_named_until_the_bytes_are_back(tmp_path: Path
             await bench.tierer.retention.tick()
             assert bench.local.remotes[view.id].lost == lost, "a LIST that shows all sizes right says nothing"
             bench.clock.advance(60_000)
-        assert Losses(bench.catalog).ranges(view.id) == lost, "a start knows it"
+        assert LostSegments(bench.catalog).ranges(view.id) == lost, "a start knows it"
         bench.store.keep(row.remote.log_key, good, bench.store.head(row.remote.log_key).metadata)
         bench.clock.advance(DAY_MS)
         await bench.tierer.retention.tick()
         assert bench.local.remotes[view.id].lost == ()
-        assert Losses(bench.catalog).ranges(view.id) == ()
+        assert LostSegments(bench.catalog).ranges(view.id) == ()
 
     with_copy(tmp_path, work, evict=True)
 
@@ -116,8 +116,8 @@ def test_ranges_that_somebody_found_damaged_are_looked_into_at_once(tmp_path: Pa
     async def work(bench: Bench, view: PartitionView, row: CatalogSegment) -> None:
         _flip(bench, row.remote.log_key)
         last = bench.catalog.segments(view.id)[-1].remote.next_base
-        assert bench.tierer.look_into(view.id, last, last + 5) == 0
-        assert bench.tierer.look_into(view.id, row.remote.base + 1, row.remote.next_base + 1) == 2
+        assert bench.tierer.recheck_range(view.id, last, last + 5) == 0
+        assert bench.tierer.recheck_range(view.id, row.remote.base + 1, row.remote.next_base + 1) == 2
         await bench.local.until(lambda: bool(bench.local.remotes[view.id].lost))
         assert bench.local.remotes[view.id].lost == ((row.remote.base, row.remote.next_base),)
 
@@ -127,7 +127,7 @@ def test_ranges_that_somebody_found_damaged_are_looked_into_at_once(tmp_path: Pa
 def test_damage_that_a_reader_reports_is_checked_without_waiting_for_retention(tmp_path):
     async def work(bench, view, row):
         _flip(bench, row.remote.log_key)
-        bench.tierer.report_damage(view.id, row.remote.log_key)
+        bench.tierer.recheck_object(view.id, row.remote.log_key)
         await bench.local.until(lambda: bench.local.remotes[view.id].lost)
         assert (await bench.copy()).outcome is Outcome.PINNED
 

@@ -20,7 +20,7 @@ from tierd.remote.memory import MemoryStore
 from tierd.remote.store import DeleteOutcome, ObjectStore
 from tierd.storage.view import PartitionView
 from tierd.tiering.options import TopicState
-from tierd.tiering.orphans import Kind
+from tierd.tiering.orphans import LeftoverKind
 from tierd.tiering.sweep import SweepResult
 from tierd.tiering.verbs import Outcome
 
@@ -51,7 +51,7 @@ def _day(bench: Bench) -> None:
 
 
 async def _sweep(bench: Bench, *, dry: bool = False) -> SweepResult:
-    return await bench.tierer.sweep.run(dry=dry)
+    return await bench.tierer.sweeper.run(dry=dry)
 
 
 def test_orphans_uploads_and_remains_go_and_nothing_else(tmp_path: Path) -> None:
@@ -64,7 +64,7 @@ def test_orphans_uploads_and_remains_go_and_nothing_else(tmp_path: Path) -> None
         stranger = _put(bench.store, "p/readme.txt")
         young = await _sweep(bench)
         assert (young.outcome, young.gone, young.found) == (Outcome.DONE, 0, 3)
-        assert [row.kind for row in young.rows] == [Kind.UNEXPLAINED, Kind.YOUNG, Kind.YOUNG]
+        assert [row.kind for row in young.rows] == [LeftoverKind.UNEXPLAINED, LeftoverKind.YOUNG, LeftoverKind.YOUNG]
         _day(bench)
         dry = await _sweep(bench, dry=True)
         assert (dry.gone, dry.unexplained) == (2, 1)
@@ -94,8 +94,10 @@ def test_manifests_go_before_their_data(tmp_path: Path) -> None:
         bench.store.put(KEYS.topic_file("gone", gone_id), raw, crc32c=crc.crc32c(raw))
         head = _put(bench.store, KEYS.head("gone", gone_id, 0))
         _day(bench)
-        assert [row.kind for row in (await _sweep(bench, dry=True)).rows] == [Kind.UNEXPLAINED], "no tombstone is known"
-        bench.catalog.take_topic(_deleted("gone", gone_id))
+        assert [row.kind for row in (await _sweep(bench, dry=True)).rows] == [LeftoverKind.UNEXPLAINED], (
+            "no tombstone is known"
+        )
+        bench.catalog.load_topic_file(_deleted("gone", gone_id))
         deleted: list[str] = []
         bench.store.before = lambda operation, key: deleted.append(key) if operation == "delete" else None
         result = await _sweep(bench)
@@ -118,17 +120,17 @@ def test_a_segment_whose_manifest_is_lost_is_never_an_orphan(tmp_path: Path) -> 
         view = await _copied(bench)
         row = bench.catalog.segments(view.id)[1]
         bench.store.delete([row.remote.manifest_key])
-        bench.catalog.deleting(row)
-        bench.catalog.deleted(row)
+        bench.catalog.mark_delete_started(row)
+        bench.catalog.mark_delete_finished(row)
         bench.local.views[view.id] = view = replace(view, local_start=view.active_base, closed=())
         bench.tierer.partition_changed(view)
         _day(bench)
         (found,) = (await _sweep(bench)).rows
-        assert (found.kind, found.gone) == (Kind.UNEXPLAINED, False)
+        assert (found.kind, found.gone) == (LeftoverKind.UNEXPLAINED, False)
         assert "listed in the head" in found.why
         bench.store.delete([KEYS.head(view.name.topic, view.id.topic_id, 0)])
         (found,) = (await _sweep(bench)).rows
-        assert (found.kind, found.gone) == (Kind.UNEXPLAINED, False)
+        assert (found.kind, found.gone) == (LeftoverKind.UNEXPLAINED, False)
         assert "possibly the only copy of its offsets" in found.why
 
     drive(tmp_path, work)
@@ -144,8 +146,8 @@ def test_only_the_owner_sweeps_and_only_by_a_clock_to_be_trusted(tmp_path: Path)
         assert (result.outcome, bool(result.detail)) == (Outcome.FAILED, True)
         bench.clock.step_wall(-DAY_MS)
         assert (await _sweep(bench)).outcome is Outcome.DONE
-        raw = bench.store.get(KEYS.owner(bench.tierer.state.claim.epoch))
-        bench.store.put(KEYS.owner(bench.tierer.state.claim.epoch + 1), raw, crc32c=crc.crc32c(raw))
+        raw = bench.store.get(KEYS.owner(bench.tierer.context.claim.epoch))
+        bench.store.put(KEYS.owner(bench.tierer.context.claim.epoch + 1), raw, crc32c=crc.crc32c(raw))
         assert (await _sweep(bench)).outcome is Outcome.LOST
 
     drive(tmp_path, work)
@@ -181,14 +183,14 @@ def test_it_comes_by_itself_once_a_day(tmp_path: Path, caplog: pytest.LogCapture
     async def work(bench: Bench) -> None:
         view = await _copied(bench)
         key = _put(bench.store, _stem(view, view.closed[1].base) + LOG)
-        await bench.tierer.sweep.tick()
+        await bench.tierer.sweeper.tick()
         bench.clock.advance(DAY_MS // 2)
         lists: list[str] = []
         bench.store.before = lambda operation, key: lists.append(key) if operation == "list" else None
-        await bench.tierer.sweep.tick()
+        await bench.tierer.sweeper.tick()
         assert lists == [], "it is not due"
         bench.clock.advance(DAY_MS // 2)
-        await bench.tierer.sweep.tick()
+        await bench.tierer.sweeper.tick()
         assert key not in {info.key for info in bench.store.list("p/")}
 
     drive(tmp_path, work)
@@ -200,8 +202,8 @@ def test_it_can_be_left_to_the_verb(tmp_path: Path) -> None:
         key = _put(bench.store, _stem(view, view.closed[1].base) + LOG)
         _day(bench)
         remote = bench.options.remote.model_copy(update={"sweep_interval_ms": 0})
-        bench.tierer.state.options = replace(bench.options, remote=remote)
-        await bench.tierer.sweep.tick()
+        bench.tierer.context.options = replace(bench.options, remote=remote)
+        await bench.tierer.sweeper.tick()
         assert bench.store.head(key).size
         assert (await _sweep(bench)).gone == 1
 
@@ -214,7 +216,7 @@ def test_it_is_among_the_scheduled_jobs(tmp_path: Path) -> None:
         _day(bench)
         key = _put(bench.store, _stem(view, view.closed[1].base) + LOG)
         _day(bench)
-        bench.tierer.state.options = replace(bench.options, sweep_look_ms=20)
+        bench.tierer.context.options = replace(bench.options, sweep_poll_ms=20)
         gone = asyncio.Event()
         loop = asyncio.get_running_loop()
 
@@ -243,7 +245,7 @@ def test_on_a_real_store(tmp_path: Path, where: str, request: pytest.FixtureRequ
         clock = FakeClock(SystemClock().now_ms())
         bench = Bench(tmp_path, MemoryStore(clock), clock)
         store, keys = there.bucket.store, there.bucket.keys
-        bench.tierer.state.bucket = there.bucket
+        bench.tierer.context.bucket = there.bucket
         view = bench.adopt("codec-none-0")
         try:
             await bench.open(who())
@@ -253,7 +255,7 @@ def test_on_a_real_store(tmp_path: Path, where: str, request: pytest.FixtureRequ
             _put(store, stem + LOG)
             store.begin_upload(stem[:-1] + "Q" + LOG).put_part(1, b"x", crc32c=crc.crc32c(b"x"))
             assert (await _sweep(bench)).gone == 0
-            bench.tierer.state.options = replace(bench.options, age_guard_ms=0)
+            bench.tierer.context.options = replace(bench.options, age_guard_ms=0)
             result = await _sweep(bench)
             assert (result.outcome, result.gone) == (Outcome.DONE, 2), result
             assert {info.key for info in store.list(keys.prefix)} == before
@@ -265,7 +267,7 @@ def test_on_a_real_store(tmp_path: Path, where: str, request: pytest.FixtureRequ
 
 
 def test_a_page_goes_once_its_head_has_another(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tierd.remote.pages.A_PAGE", 2)
+    monkeypatch.setattr("tierd.remote.pages.MAX_PAGE_ENTRIES", 2)
 
     async def work(bench: Bench) -> None:
         view = await _copied(bench)

@@ -4,7 +4,7 @@ from tierd.base.ids import Uuid
 from tierd.ipc.calls import Notification
 from tierd.tiering import messages as m
 from tierd.tiering.options import TopicState
-from tierd.tiering.told import Told
+from tierd.tiering.told import LocalStateCache
 
 KEPT, GONE = Uuid(b"k" * 16), Uuid(b"g" * 16)
 
@@ -13,7 +13,7 @@ class Tierer:
     def __init__(self, *topics: TopicState) -> None:
         self.open = False
         self.heard: list[Notification] = []
-        self.told = Told([], topics, lambda: self.open, self.heard.append)
+        self.told = LocalStateCache([], topics, lambda: self.open, self.heard.append)
 
     def topics_at_start(self) -> list[TopicState]:
         return list(self.told.snapshot()[1])

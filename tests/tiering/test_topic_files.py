@@ -36,16 +36,16 @@ def test_a_deleted_topic_goes_from_the_bucket_after_its_tombstone_and_delay(tmp_
 
         del bench.local.views[view.id]
         bench.tierer.topic_changed(replace(topic, deleted_ms=bench.clock.now_ms()))
-        await bench.tierer.retention.deleting.tick()
+        await bench.tierer.retention.deleter.tick()
         assert bench.local.tombstones == []
         assert len(bench.objects()) == 3 * len(view.closed)
         await bench.tierer.publisher.tick()
         assert bench.local.tombstones == [view.id.topic_id]
-        await bench.tierer.retention.deleting.tick()
+        await bench.tierer.retention.deleter.tick()
         assert len(bench.objects()) == 3 * len(view.closed)
         bench.clock.advance(DAY_MS)
-        await bench.tierer.retention.deleting.tick()
-        await bench.tierer.retention.deleting.tick()
+        await bench.tierer.retention.deleter.tick()
+        await bench.tierer.retention.deleter.tick()
         assert bench.objects() == set()
         assert read_head(bench.store, KEYS, "codec-none", view.id.topic_id, 0) is None
         stored = read_topic(bench.store, KEYS, "codec-none", view.id.topic_id)
@@ -67,10 +67,10 @@ def test_a_deleted_topic_without_segments_leaves_no_head(tmp_path: Path) -> None
         assert read_head(bench.store, KEYS, "codec-none", view.id.topic_id, 0) is not None
         del bench.local.views[view.id]
         bench.tierer.topic_changed(replace(topic, deleted_ms=bench.clock.now_ms()))
-        await bench.tierer.retention.deleting.tick()
+        await bench.tierer.retention.deleter.tick()
         assert bench.catalog.partition(view.id) is not None  # not before the tombstone is there
         await bench.tierer.publisher.tick()
-        await bench.tierer.retention.deleting.tick()
+        await bench.tierer.retention.deleter.tick()
         assert read_head(bench.store, KEYS, "codec-none", view.id.topic_id, 0) is None
         assert bench.catalog.partitions() == []
 
@@ -86,8 +86,8 @@ def test_a_head_on_its_way_does_not_come_back_behind_its_removal(tmp_path: Path)
         del bench.local.views[view.id]
         bench.tierer.topic_changed(replace(topic, deleted_ms=bench.clock.now_ms()))
         await bench.tierer.publisher.tick()
-        bench.catalog.touch_head(view.id)
-        await asyncio.gather(bench.tierer.publisher.tick(), bench.tierer.retention.deleting.tick())
+        bench.catalog.mark_head_dirty(view.id)
+        await asyncio.gather(bench.tierer.publisher.tick(), bench.tierer.retention.deleter.tick())
         assert read_head(bench.store, KEYS, "codec-none", view.id.topic_id, 0) is None
 
     drive(tmp_path, work)
@@ -154,7 +154,7 @@ def test_a_topic_that_an_older_registry_brings_back_stays_deleted(tmp_path: Path
         again.local.views[view.id] = view
         await again.open(who(), topics=(alive,))
         assert again.local.tombstones == [view.id.topic_id]
-        assert again.tierer.state.views == {}
+        assert again.tierer.context.views == {}
         assert (await again.copy()).segments == 0
         await again.close()
 

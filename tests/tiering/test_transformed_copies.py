@@ -15,7 +15,7 @@ from kit.golden import golden
 from kit.remote_log import FAR, content
 from kit.tierer_bench import KEYS, REMOTE, SETTINGS, Bench, drive, who
 from tierd.base.errors import CorruptFile
-from tierd.config.model import Remote
+from tierd.config.model import RemoteSettings
 from tierd.config.topic import KIB, MIB
 from tierd.remote.crc import crc32c
 from tierd.remote.extras import from_metadata
@@ -28,15 +28,15 @@ from tierd.storage.index import IndexEntry, encode_index
 from tierd.storage.records import Record
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.buffers import PartBuffers
-from tierd.tiering.copier import Copier, Ownership
-from tierd.tiering.intake import entry_of, list_segments, row_of
-from tierd.tiering.losses import faults
+from tierd.tiering.copier import SegmentUploader, WriterIdentity
+from tierd.tiering.intake import list_segments, load_row, to_head_entry
+from tierd.tiering.losses import fetch_faults
 from tierd.tiering.reader import ReaderOptions, RemoteReader
 from tierd.tiering.storing import is_worth_compressing
 
-ZSTD = Remote(url="file:/memory", compression="zstd", chunk_bytes=64 * KIB, part_bytes=5 * MIB)
+ZSTD = RemoteSettings(url="file:/memory", compression="zstd", chunk_bytes=64 * KIB, part_bytes=5 * MIB)
 KEY = rsa.generate_private_key(public_exponent=65537, key_size=2048)
-OWNER = Ownership(epoch=5, incarnation=None)
+OWNER = WriterIdentity(epoch=5, incarnation=None)
 OPTIONS = ReaderOptions(first_bytes=1024, stretch_bytes=2048, range_bytes=8192, read_ahead=3)
 
 
@@ -49,7 +49,7 @@ def decoded(bench: Bench, stem: str) -> aiven_decoder.Decoded:
 
 async def read_back(bench: Bench, view: PartitionView, directory: Path) -> bytes:
     """All that is committed, through the reader."""
-    reader = RemoteReader(bench.store, bench.catalog, directory, FakeClock(), OPTIONS, bench.tierer.state.bucket.ring)
+    reader = RemoteReader(bench.store, bench.catalog, directory, FakeClock(), OPTIONS, bench.tierer.context.bucket.ring)
     data, offset = b"", view.closed[0].base
     try:
         while (slice := await reader.read(view.id, offset, max_bytes=20_000, stop=FAR, committed=True)).length:
@@ -96,12 +96,12 @@ def test_compressed_segments_are_smaller_and_come_back_byte_for_byte(tmp_path: P
             assert remote.stored_bytes < remote.size_bytes
             info = bench.store.head(remote.manifest_key)
             assert from_metadata(info.metadata).log_crc == remote.log_crc == crc32c(bench.store.get(remote.log_key))
-        assert faults(bench.store, KEYS, rows) == {}
+        assert fetch_faults(bench.store, KEYS, rows) == {}
         assert await read_back(bench, view, tmp_path / "cache") == b"".join(logs(view))
         assert bench.catalog.remote_partition(view.id).size_bytes == sum(map(len, logs(view)))
         listed = list_segments(bench.store, KEYS, "p/")
-        for named in ({}, {row.remote.segment_id: entry_of(row) for row in rows}):
-            taken = [row_of(bench.store, KEYS, found, named) for found in listed]
+        for named in ({}, {row.remote.segment_id: to_head_entry(row) for row in rows}):
+            taken = [load_row(bench.store, KEYS, found, named) for found in listed]
             assert [one.remote.stored_bytes for one in taken if one] == [row.remote.stored_bytes for row in rows]
 
     drive(tmp_path, work, ZSTD)
@@ -126,7 +126,7 @@ def test_what_producers_compressed_is_stored_as_it_is(tmp_path: Path, name: str)
 @pytest.mark.parametrize("remote", [REMOTE, ZSTD], ids=["plain", "compressed"])
 @pytest.mark.parametrize("name", ["txn-0", "codec-zstd-0"])
 def test_encrypted_segments_come_back_byte_for_byte_to_who_has_the_key(
-    tmp_path: Path, name: str, remote: Remote
+    tmp_path: Path, name: str, remote: RemoteSettings
 ) -> None:
     async def work(bench: Bench) -> None:
         view = bench.adopt(name)
@@ -207,8 +207,11 @@ def test_parts_are_cut_wherever_they_are_full(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         await bench.open(who())
         for part_bytes in (100_000, 64 * MIB):
-            row = Copier(
-                replace(bench.tierer.copying.tries.parts(), buffers=PartBuffers(part_bytes)), OWNER, view, segment
+            row = SegmentUploader(
+                replace(bench.tierer.scheduler.runner.resources(), buffers=PartBuffers(part_bytes)),
+                OWNER,
+                view,
+                segment,
             ).run()
             remote = row.remote
             assert remote.stored_bytes is not None
@@ -232,7 +235,7 @@ def test_a_rotten_segment_is_not_committed(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         await bench.open(who())
         with pytest.raises(CorruptFile):
-            Copier(bench.tierer.copying.tries.parts(), OWNER, view, segment).run()
+            SegmentUploader(bench.tierer.scheduler.runner.resources(), OWNER, view, segment).run()
         assert not [key for key in bench.objects() if key.endswith(".rsm-manifest")]
 
     drive(tmp_path, work, ZSTD)

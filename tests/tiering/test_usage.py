@@ -7,10 +7,10 @@ import pytest
 
 from kit.clock import FakeClock
 from tierd.config.prices import Prices, Storage
-from tierd.remote.meter import Used
+from tierd.remote.meter import RequestUsage
 from tierd.storage import ballast
 from tierd.tiering.costs import cost_document
-from tierd.tiering.usage import StoredRow, Usage, UsageBook, UsageRow
+from tierd.tiering.usage import StoredRow, UsageDatabase, UsageRow, UsageTracker
 
 MONTH_MS = 31 * 86_400_000
 NOVEMBER, DECEMBER = "2023-11", "2023-12"
@@ -19,7 +19,7 @@ NOVEMBER, DECEMBER = "2023-11", "2023-12"
 def test_what_was_used_is_kept_once_by_month(tmp_path: Path) -> None:
     async def run() -> None:
         clock = FakeClock()
-        usage = Usage.begin(tmp_path / "usage.sqlite", clock, "s3://b/p/")
+        usage = UsageTracker.start(tmp_path / "usage.sqlite", clock, "s3://b/p/")
         usage.meter.sent("put_object", "p/stranger", 7)
         assert await usage.rows(None) == (UsageRow(NOVEMBER, "", "PutObject", 1, 7, 0),)
         assert await usage.rows(None) == (UsageRow(NOVEMBER, "", "PutObject", 1, 7, 0),), "asking adds nothing"
@@ -28,7 +28,7 @@ def test_what_was_used_is_kept_once_by_month(tmp_path: Path) -> None:
         usage.meter.received("get_object", "p/stranger", 5)
         await usage.close()
 
-        again = Usage.begin(tmp_path / "usage.sqlite", clock, "s3://b/p/")
+        again = UsageTracker.start(tmp_path / "usage.sqlite", clock, "s3://b/p/")
         assert await again.rows(NOVEMBER) == (UsageRow(NOVEMBER, "", "PutObject", 1, 7, 0),)
         assert sum(row.requests for row in await again.rows(DECEMBER)) == 1
         again.meter.sent("put_object", "p/stranger", 1)
@@ -44,17 +44,17 @@ def test_neither_a_full_disk_nor_a_damaged_book_stops_anything(tmp_path: Path, m
 
     async def run() -> None:
         path.write_bytes(b"no database" * 1000)
-        usage = Usage.begin(path, FakeClock(), "file:/b")
+        usage = UsageTracker.start(path, FakeClock(), "file:/b")
         usage.meter.sent("PutObject", "x")
         with monkeypatch.context() as full:
-            full.setattr(ballast, "is_scarce", lambda folder: True)
-            await usage.keep()
+            full.setattr(ballast, "is_low_on_space", lambda folder: True)
+            await usage.flush()
             assert [row.requests for row in await usage.rows(None)] == [1], "it is known all the same"
             assert path.read_bytes().startswith(b"no database")
         assert [row.requests for row in await usage.rows(None)] == [1]
         assert list(tmp_path.glob("usage.sqlite.broken-*"))
         await usage.close()
-        book = UsageBook.open(path)
+        book = UsageDatabase.open(path)
         assert len(book.rows(NOVEMBER)) == 1
         book.close()
 
@@ -88,8 +88,8 @@ def test_what_it_comes_to() -> None:
 
 
 def test_differences_are_what_is_added(tmp_path: Path) -> None:
-    book = UsageBook.open(tmp_path / "usage.sqlite")
+    book = UsageDatabase.open(tmp_path / "usage.sqlite")
     for _ in range(2):
-        book.add(DECEMBER, {("t", "PutObject"): Used(1, 2, 3)})
+        book.add(DECEMBER, {("t", "PutObject"): RequestUsage(1, 2, 3)})
     assert book.rows(DECEMBER) == [UsageRow(DECEMBER, "t", "PutObject", 2, 4, 6)]
     book.close()

@@ -60,14 +60,14 @@ def test_a_dry_run_of_copy_names_what_would_be_copied(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         view = bench.adopt("codec-none-0")
         bench.local.views[view.id] = replace(view, last_stable=160)
-        assert (await bench.tierer.verbs.plan_copy()).outcome is Outcome.UNAVAILABLE
+        assert (await bench.tierer.commands.plan_copy()).outcome is Outcome.UNAVAILABLE
         await bench.open(who())
-        plan = await bench.tierer.verbs.plan_copy()  # before the loop has turned: no copy has begun
+        plan = await bench.tierer.commands.plan_copy()  # before the loop has turned: no copy has begun
         (row,) = plan.planned
         assert (row.start, row.stop) == (0, 150)
         assert plan.bytes == row.bytes == sum(one.size_bytes for one in view.closed if one.next_base <= 150)
         await bench.copy()
-        assert (await bench.tierer.verbs.plan_copy()).planned == ()
+        assert (await bench.tierer.commands.plan_copy()).planned == ()
 
     drive(tmp_path, work)
 
@@ -79,11 +79,11 @@ def test_a_dry_run_of_evict_names_what_a_list_confirms_and_drops_nothing(tmp_pat
         await bench.copy()
         lost = bench.catalog.segments(view.id)[2].remote
         bench.store.delete([lost.indexes_key])
-        plan = await bench.tierer.verbs.plan_evict()
+        plan = await bench.tierer.commands.plan_evict()
         (row,) = plan.planned
         assert (row.start, row.stop, row.segments) == (0, lost.base, 2)
         assert bench.local.views[view.id].closed == view.closed
-        evicted = await bench.tierer.verbs.evict(no_report)
+        evicted = await bench.tierer.commands.evict(no_report)
         assert (evicted.segments, evicted.bytes) == (plan.segments, plan.bytes)
 
     drive(tmp_path, work)
@@ -115,10 +115,10 @@ def test_a_dry_run_with_roll_counts_the_active_segment_and_names_the_bucket_that
         view = bench.adopt("codec-none-0")
         await bench.open(who())
         await bench.copy()
-        (row,) = (await bench.tierer.verbs.plan_copy(roll=True)).planned
+        (row,) = (await bench.tierer.commands.plan_copy(roll=True)).planned
         assert (row.start, row.stop, row.bytes) == (view.active_base, view.log_end, view.active_bytes)
         bench.store.before = _away
-        plan = await bench.tierer.verbs.plan_copy(roll=True)
+        plan = await bench.tierer.commands.plan_copy(roll=True)
         assert (plan.outcome, plan.planned) == (Outcome.UNAVAILABLE, (row,))
         bench.store.before = lambda operation, key: None
 
@@ -129,13 +129,13 @@ def test_a_copy_ends_alike_each_time_that_the_bucket_is_away(tmp_path: Path) -> 
     async def work(bench: Bench) -> None:
         bench.adopt("codec-none-0")
         await bench.open(who())
-        bench.tierer.state.options = replace(bench.options, retry_ms=600_000)  # one try for each verb
+        bench.tierer.context.options = replace(bench.options, retry_ms=600_000)  # one try for each verb
         bench.store.before = _away
         for _ in range(2):
-            result = await bench.tierer.verbs.copy(wait=True, timeout_ms=300, report=no_report)
+            result = await bench.tierer.commands.copy(wait=True, timeout_ms=300, report=no_report)
             assert result.outcome is Outcome.UNAVAILABLE
             assert "503" in result.detail
-        result = await bench.tierer.verbs.copy(wait=True, timeout_ms=None, report=no_report)
+        result = await bench.tierer.commands.copy(wait=True, timeout_ms=None, report=no_report)
         assert result.outcome is Outcome.UNAVAILABLE, "the third failure in a row is enough, whoever saw the others"
         bench.store.before = lambda operation, key: None
 
@@ -152,11 +152,11 @@ def test_a_segment_that_retention_took_while_it_was_copied_holds_nothing_up(tmp_
         await bench.open(who())
         gone, *left = view.closed
         (view.directory / f"{gone.base:020d}.log").unlink()
-        result = await bench.tierer.verbs.copy(wait=True, timeout_ms=300, report=no_report)
+        result = await bench.tierer.commands.copy(wait=True, timeout_ms=300, report=no_report)
         assert result.outcome is Outcome.TIMEOUT, "a broken disk is not tried again at once"
         bench.local.set(view.id, closed=tuple(left), log_start=left[0].base, local_start=left[0].base)
-        assert not bench.tierer.copying.error(view.id)
-        result = await bench.tierer.verbs.copy(wait=True, timeout_ms=60_000, report=no_report)
+        assert not bench.tierer.scheduler.error(view.id)
+        result = await bench.tierer.commands.copy(wait=True, timeout_ms=60_000, report=no_report)
         assert result.outcome is Outcome.DONE
 
     drive(tmp_path, work)
@@ -166,11 +166,11 @@ def test_evict_beside_a_copy_is_done_and_names_what_stays(tmp_path: Path) -> Non
     async def work(bench: Bench) -> None:
         bench.adopt("codec-none-0")
         await bench.open(who())
-        beside = await bench.tierer.verbs.evict(no_report)
+        beside = await bench.tierer.commands.evict(no_report)
         assert beside.outcome is Outcome.DONE
         assert [row.waiting.reason for row in beside.left] == ["copying"]
         await bench.copy()
-        assert (await bench.tierer.verbs.evict(no_report)).outcome is Outcome.DONE
+        assert (await bench.tierer.commands.evict(no_report)).outcome is Outcome.DONE
 
     drive(tmp_path, work)
 
@@ -180,7 +180,7 @@ def test_copy_times_out_and_goes_on(tmp_path: Path) -> None:
         view = bench.adopt("codec-none-0")
         bench.local.views[view.id] = replace(view, recovery_point=80)
         await bench.open(who())
-        result = await bench.tierer.verbs.copy(wait=True, timeout_ms=300, report=no_report)
+        result = await bench.tierer.commands.copy(wait=True, timeout_ms=300, report=no_report)
         assert (result.outcome, result.segments) == (Outcome.TIMEOUT, 1)
         assert [row.waiting.reason for row in result.left] == ["unflushed"]
         bench.local.set(view.id, recovery_point=view.active_base)
@@ -195,13 +195,13 @@ def test_a_held_partition_is_not_copied_and_what_was_under_way_is_known(tmp_path
         await bench.open(who())
         bench.tierer.partition_changed(view)
         bench.tierer.partition_changed(replace(view, cleaning=True))
-        await bench.tierer.copying.hold(view.id)
+        await bench.tierer.scheduler.wait_until_idle(view.id)
         row = bench.catalog.partition(view.id)
         assert row is not None
         assert row.copied_to is not None  # the first segment was on its way already
         copied_to = row.copied_to
         assert copied_to < view.closed[-1].next_base
-        assert bench.tierer.copying.plan(view.id).segments == ()
+        assert bench.tierer.scheduler.plan(view.id).segments == ()
         bench.tierer.partition_changed(replace(view, cleaning=False))
         await bench.copy()
         row = bench.catalog.partition(view.id)
@@ -219,9 +219,9 @@ def test_a_try_with_an_unknown_outcome_is_decided_before_a_partition_is_held(tmp
         last = bench.catalog.segments(view.id, CopyState.COPY_FINISHED)[-1]
         segment_id = Uuid(os.urandom(16))
         lost = replace(last.remote, segment_id=segment_id, stem=f"{last.remote.stem[:-22]}{segment_id}")
-        bench.catalog.started(replace(last, remote=lost, state=CopyState.COPY_STARTED))
+        bench.catalog.mark_copy_started(replace(last, remote=lost, state=CopyState.COPY_STARTED))
         assert bench.catalog.segments(view.id, CopyState.COPY_STARTED)
-        await bench.tierer.copying.hold(view.id)
+        await bench.tierer.scheduler.wait_until_idle(view.id)
         assert bench.catalog.segments(view.id, CopyState.COPY_STARTED) == []
 
     drive(tmp_path, work)
@@ -231,7 +231,7 @@ def test_a_partition_that_the_bucket_says_nothing_of_cannot_be_held(tmp_path: Pa
     async def work(bench: Bench) -> None:
         view = bench.adopt("codec-none-0")
         with pytest.raises(RemoteUnavailable):
-            await bench.tierer.copying.hold(view.id)
+            await bench.tierer.scheduler.wait_until_idle(view.id)
 
     drive(tmp_path, work)
 
@@ -251,7 +251,7 @@ def test_copy_does_not_wait_for_what_closes_after_it_was_asked(tmp_path: Path) -
 
         bench.store.before = close_more
         await bench.open(who())
-        result = await bench.tierer.verbs.copy(wait=True, timeout_ms=10_000, report=no_report)
+        result = await bench.tierer.commands.copy(wait=True, timeout_ms=10_000, report=no_report)
         assert result.outcome is Outcome.DONE
         assert [(row.copied_to, row.waiting.reason) for row in result.left] == [(later, "unflushed")]
 
@@ -276,7 +276,7 @@ def test_copy_waits_while_a_partition_is_cleaned(tmp_path: Path) -> None:
         view = bench.adopt("codec-none-0")
         bench.local.views[view.id] = replace(view, cleaning=True)
         await bench.open(who())
-        result = await bench.tierer.verbs.copy(wait=True, timeout_ms=300, report=no_report)
+        result = await bench.tierer.commands.copy(wait=True, timeout_ms=300, report=no_report)
         assert result.outcome is Outcome.TIMEOUT
         bench.local.set(view.id, cleaning=False)
         result = await bench.copy()

@@ -6,21 +6,21 @@ from pathlib import Path
 import pytest
 
 from kit.tierer_bench import SETTINGS, Bench, drive, who
-from tierd.base.errors import RemoteUnavailable, Usage
+from tierd.base.errors import RemoteUnavailable, UsageError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.config.topic import DAY_MS
 from tierd.remote.view import ClaimState, Waiting
 from tierd.storage.view import PartitionView
 from tierd.tiering.plan import why_waiting
-from tierd.tiering.verb_answers import reasons
-from tierd.tiering.why import Why, why_local, why_uncopied
+from tierd.tiering.verb_answers import explain_partition
+from tierd.tiering.why import Explanation, explain_local_segment, explain_upload
 from tiering.test_plan import HELD, NOW_MS, settings, view
 
 ALL = [(0, 1000)]
 
 
-def local(made: PartitionView, committed: list[tuple[int, int]] = ALL, **facts: Waiting | None) -> Why | None:
-    return why_local(made, committed, now_ms=NOW_MS, **{"trouble": None, "waiting": None, **facts})
+def local(made: PartitionView, committed: list[tuple[int, int]] = ALL, **facts: Waiting | None) -> Explanation | None:
+    return explain_local_segment(made, committed, now_ms=NOW_MS, **{"trouble": None, "waiting": None, **facts})
 
 
 def test_why_it_is_still_on_the_disk() -> None:
@@ -48,18 +48,18 @@ def test_why_it_is_still_on_the_disk() -> None:
 
 def test_a_copy_that_hangs_is_told_from_one_that_goes_on() -> None:
     made, copying = view(100, 100), replace(HELD, copying=0, copying_ms=94_000)
-    going_on, hung = why_waiting(made, copying), why_waiting(made, replace(copying, silent_ms=93_500))
+    going_on, hung = why_waiting(made, copying), why_waiting(made, replace(copying, unresponsive_ms=93_500))
     assert going_on == Waiting("copying", "segment 0 has been uploading for 94 s")
     assert hung == Waiting("hung", "segment 0 has been uploading for 94 s; the bucket has not responded for 93 s")
-    asked = why_uncopied(made, hung, made.closed)
+    asked = explain_upload(made, hung, made.closed)
     assert asked is not None
     assert (asked.reason, asked.start, asked.stop, asked.bytes) == ("hung", 0, 10, 100)
-    active = why_uncopied(made, Waiting("active", "x"), ())
+    active = explain_upload(made, Waiting("active", "x"), ())
     assert active is not None
     assert (active.start, active.stop, active.bytes) == (20, 21, 1)
-    assert why_uncopied(made, None, ()) is None
-    paused = why_uncopied(view(active_bytes=0), Waiting("paused", "x"), ())
-    assert paused == Why(reason="paused", detail="x"), "no offsets are named where there are none"
+    assert explain_upload(made, None, ()) is None
+    paused = explain_upload(view(active_bytes=0), Waiting("paused", "x"), ())
+    assert paused == Explanation(reason="paused", detail="x"), "no offsets are named where there are none"
 
 
 def test_why_it_is_still_in_the_bucket(tmp_path: Path) -> None:
@@ -67,7 +67,7 @@ def test_why_it_is_still_in_the_bucket(tmp_path: Path) -> None:
         part = bench.adopt("codec-none-0").id
 
         def remote() -> tuple[str, str]:
-            found = reasons(bench.tierer, part)[2]
+            found = explain_partition(bench.tierer, part)[2]
             return ("", "") if found is None else (found.reason, found.detail)
 
         bench.local.set(part, settings=replace(SETTINGS, remote_log_copy_disable=True))
@@ -103,15 +103,15 @@ def test_a_bucket_that_fails_is_named_with_the_times_that_it_did(tmp_path: Path)
 
         bench.store.before = away
         await bench.copy()
-        copy, on_disk, _ = reasons(bench.tierer, part)
+        copy, on_disk, _ = explain_partition(bench.tierer, part)
         assert copy is not None
         assert on_disk is not None
         assert copy.reason in ("retrying", "copying")
         if copy.reason == "retrying":
             assert "failed: S3 503 SlowDown; retrying in 0 s" in copy.detail
         assert on_disk.reason == copy.reason
-        with pytest.raises(Usage):
-            reasons(bench.tierer, PartitionId(Uuid(bytes(16)), 0))
+        with pytest.raises(UsageError):
+            explain_partition(bench.tierer, PartitionId(Uuid(bytes(16)), 0))
         bench.store.before = lambda operation, key: None
 
     drive(tmp_path, work)
@@ -119,5 +119,5 @@ def test_a_bucket_that_fails_is_named_with_the_times_that_it_did(tmp_path: Path)
 
 @pytest.mark.parametrize("claim", [ClaimState.PENDING, ClaimState.LOST])
 def test_who_has_the_bucket_comes_first(claim: ClaimState) -> None:
-    waiting = why_waiting(view(100), replace(HELD, claim=claim, copying=0, silent_ms=99_000))
+    waiting = why_waiting(view(100), replace(HELD, claim=claim, copying=0, unresponsive_ms=99_000))
     assert waiting == Waiting("claim", f"the claim on the bucket is {claim}")

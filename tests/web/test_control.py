@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from tierd.base.errors import RemoteUnavailable, StartRefused
-from tierd.web.control import MAX_REQUEST_BYTES, ControlServer, Handler, Outcome, Progress, Request
+from tierd.web.control import MAX_REQUEST_BYTES, ControlServer, Handler, Progress, Request, Response
 
 
 @asynccontextmanager
@@ -33,9 +33,9 @@ async def ask(path: Path, raw: bytes) -> list[dict[str, Any]]:
     return lines
 
 
-async def echo(request: Request, progress: Progress) -> Outcome:
+async def echo(request: Request, progress: Progress) -> Response:
     progress({"step": 1})
-    return Outcome({"said": request["text"]}, 3)
+    return Response({"said": request["text"]}, 3)
 
 
 def test_progress_comes_before_the_result(tmp_path: Path) -> None:
@@ -49,7 +49,7 @@ def test_progress_comes_before_the_result(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("error", "code"), [(RemoteUnavailable("away"), 5), (StartRefused("locked"), 4)])
 def test_an_error_becomes_the_answer_with_its_exit_code(tmp_path: Path, error: Exception, code: int) -> None:
-    async def fail(_request: Request, _progress: Progress) -> Outcome:
+    async def fail(_request: Request, _progress: Progress) -> Response:
         raise error
 
     async def run() -> None:
@@ -85,13 +85,13 @@ def test_a_client_that_goes_away_cancels_its_request(tmp_path: Path) -> None:
     async def run() -> None:
         started, cancelled = asyncio.Event(), asyncio.Event()
 
-        async def long(_request: Request, _progress: Progress) -> Outcome:
+        async def long(_request: Request, _progress: Progress) -> Response:
             started.set()
             try:
                 await asyncio.Event().wait()
             finally:
                 cancelled.set()
-            return Outcome(None)
+            return Response(None)
 
         async with serving(tmp_path / "c.sock", long=long):
             _, writer = await asyncio.open_unix_connection(str(tmp_path / "c.sock"))
@@ -109,10 +109,10 @@ def test_stopping_ends_requests_and_removes_the_socket(tmp_path: Path) -> None:
     async def run() -> None:
         started = asyncio.Event()
 
-        async def long(_request: Request, _progress: Progress) -> Outcome:
+        async def long(_request: Request, _progress: Progress) -> Response:
             started.set()
             await asyncio.Event().wait()
-            return Outcome(None)
+            return Response(None)
 
         async with serving(path, long=long):
             asking = asyncio.create_task(ask(path, b'{"do":"long"}\n'))

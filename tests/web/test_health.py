@@ -9,7 +9,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from tierd.web.health import Health, HealthState, HttpServer
-from tierd.web.metrics import METRICS, Kind, Sample, broker_samples, partition_samples, render
+from tierd.web.metrics import METRICS, MetricType, Sample, broker_samples, partition_samples, render
 
 ROW = {
     "topic": 'we"ird',
@@ -121,7 +121,7 @@ def test_every_metric_in_the_list_can_be_rendered_and_no_other() -> None:
     samples = [Sample(rule.name, 1, tuple("x" for _ in rule.labels)) for rule in METRICS]
     text = render(samples).decode()
     for rule in METRICS:
-        assert f"{rule.name}{'_total' if rule.kind is Kind.COUNTER else ''}" in text
+        assert f"{rule.name}{'_total' if rule.kind is MetricType.COUNTER else ''}" in text
     with pytest.raises(KeyError):
         render([Sample("tierd_unheard_of", 1)])
     with pytest.raises(ValueError, match="has the labels"):

@@ -6,14 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from tierd.web.notify import Notifier
+from tierd.web.notify import SystemdNotifier
 
 
 def test_each_event_is_one_datagram(tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as ear:
         ear.bind(str(tmp_path / "notify"))
         ear.settimeout(60)
-        notifier = Notifier({"NOTIFY_SOCKET": str(tmp_path / "notify")})
+        notifier = SystemdNotifier({"NOTIFY_SOCKET": str(tmp_path / "notify")})
         notifier.ready("listening")
         notifier.watchdog()
         notifier.status("busy")
@@ -35,17 +35,17 @@ def test_an_abstract_socket_is_understood() -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as ear:
         ear.bind("\0" + name)
         ear.settimeout(60)
-        notifier = Notifier({"NOTIFY_SOCKET": "@" + name})
+        notifier = SystemdNotifier({"NOTIFY_SOCKET": "@" + name})
         notifier.watchdog()
         assert ear.recv(100) == b"WATCHDOG=1"
         notifier.close()
 
 
 def test_nobody_listening_changes_nothing(tmp_path: Path) -> None:
-    silent = Notifier({})
+    silent = SystemdNotifier({})
     silent.ready("x")
     silent.close()
-    gone = Notifier({"NOTIFY_SOCKET": str(tmp_path / "gone")})
+    gone = SystemdNotifier({"NOTIFY_SOCKET": str(tmp_path / "gone")})
     gone.ready("x")
     gone.close()
     gone.ready("after close")
@@ -61,4 +61,4 @@ def test_nobody_listening_changes_nothing(tmp_path: Path) -> None:
     ],
 )
 def test_the_watchdog_is_fed_twice_as_often_as_it_bites(environment: dict[str, str], interval_s: float | None) -> None:
-    assert Notifier(environment).watchdog_interval_s == interval_s
+    assert SystemdNotifier(environment).watchdog_interval_s == interval_s

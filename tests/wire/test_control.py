@@ -10,7 +10,7 @@ from tierd.wire.api import API, ApiKey, Versions
 from tierd.wire.control import decode_control, encode_control, make_response
 from tierd.wire.errors import BadFrame, ErrorCode
 from tierd.wire.header import parse_request_header
-from tierd.wire.schema import MAX_ELEMENTS, Input, reader, shapes
+from tierd.wire.schema import MAX_ELEMENTS, DecodeCursor, field_specs, get_reader
 from wire.frames import Recorded, recorded
 
 OWN = {ApiKey.PRODUCE, ApiKey.FETCH}
@@ -31,7 +31,7 @@ def test_recorded_responses_round_trip_byte_for_byte(frame: Recorded) -> None:
 
     schema = load_response_schema(frame.api_key, frame.version)
     header, position = entity_reader(schema.__header_schema__)(frame.raw, 0)
-    entity = reader(schema)(Input(memoryview(frame.raw), position))
+    entity = get_reader(schema)(DecodeCursor(memoryview(frame.raw), position))
     assert encode_control(header.correlation_id, frame.version, entity)[4:] == frame.raw
 
 
@@ -117,4 +117,4 @@ def test_every_version_has_a_default_response(api_key: int) -> None:
     for version in range(versions.first, versions.last + 1):
         raw = encode_control(1, version, make_response(api_key, version))
         assert int.from_bytes(raw[:4], "big") == len(raw) - 4
-        assert shapes(load_response_schema(api_key, version))
+        assert field_specs(load_response_schema(api_key, version))

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tierd.wire.errors import FrameTooLarge
-from tierd.wire.frame import FIRST_BYTES, STEADY_BYTES, FrameBuffer
+from tierd.wire.frame import INITIAL_CAPACITY_BYTES, STEADY_CAPACITY_BYTES, FrameBuffer
 
 LIMIT = 1 << 20
 
@@ -30,7 +30,7 @@ def feed(buffer: FrameBuffer, stream: bytes, piece: int) -> list[bytes]:
     return frames
 
 
-@given(st.lists(st.binary(max_size=3 * FIRST_BYTES), max_size=6), st.integers(1, 2 * FIRST_BYTES))
+@given(st.lists(st.binary(max_size=3 * INITIAL_CAPACITY_BYTES), max_size=6), st.integers(1, 2 * INITIAL_CAPACITY_BYTES))
 def test_any_split_of_the_stream_gives_the_same_frames(bodies: list[bytes], piece: int) -> None:
     assert feed(FrameBuffer(LIMIT), framed(*bodies), piece) == bodies
 
@@ -69,7 +69,7 @@ def test_an_announced_length_reserves_nothing() -> None:
     buffer = FrameBuffer(100 << 20)
     feed(buffer, struct.pack(">i", 100 << 20) + bytes(100), 1 << 20)
     buffer.space()
-    assert buffer.capacity_bytes <= 2 * FIRST_BYTES
+    assert buffer.capacity_bytes <= 2 * INITIAL_CAPACITY_BYTES
 
 
 def test_the_limit_itself_is_allowed() -> None:
@@ -82,7 +82,7 @@ def test_buffer_shrinks_after_small_frames_and_when_idle() -> None:
     assert buffer.capacity_bytes >= LIMIT
     feed(buffer, framed(*[b"small"] * 40), 9)
     buffer.space()
-    assert buffer.capacity_bytes == STEADY_BYTES
+    assert buffer.capacity_bytes == STEADY_CAPACITY_BYTES
     buffer.release_idle()
     assert buffer.capacity_bytes == 0
 
@@ -97,4 +97,4 @@ def test_idle_release_keeps_what_is_pending() -> None:
 def test_a_busy_connection_reads_bigger_pieces() -> None:
     buffer = FrameBuffer(LIMIT)
     feed(buffer, framed(*[bytes(100)] * 5000), 1 << 20)
-    assert buffer.capacity_bytes == STEADY_BYTES
+    assert buffer.capacity_bytes == STEADY_CAPACITY_BYTES

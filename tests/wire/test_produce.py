@@ -15,7 +15,7 @@ from tierd.wire.produce import (
     RecordError,
     decode_produce,
     encode_produce_response,
-    keyed,
+    key_by_topic_id,
 )
 from wire.frames import Recorded, recorded
 
@@ -75,7 +75,7 @@ def test_unknown_topic_ids_get_an_error_response() -> None:
     request = decode_produce(memoryview(bytearray(raw)), 0, 13, {IDS["zwei-ä"]: "zwei-ä"})
     assert [name for name, _ in request.topics] == ["zwei-ä"]
     assert request.unknown == [(IDS["one"], [0, 7, 8])]
-    responses = keyed(request, [("zwei-ä", [PartitionProduced(1)])])
+    responses = key_by_topic_id(request, [("zwei-ä", [PartitionProduced(1)])])
     assert responses == [
         (IDS["zwei-ä"], [PartitionProduced(1)]),
         (IDS["one"], [PartitionProduced(index, 100) for index in (0, 7, 8)]),

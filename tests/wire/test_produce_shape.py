@@ -10,7 +10,7 @@ from tierd.wire.errors import BadFrame
 from tierd.wire.header import parse_request_header
 from tierd.wire.primitives import I32, compact_string, string, uvarint
 from tierd.wire.produce import PartitionProduced, decode_produce, encode_produce_response
-from tierd.wire.produce_shape import ProduceShapes
+from tierd.wire.produce_shape import ProduceTemplateCache
 
 ID = bytes(range(16))
 NAMES = {ID: "t"}
@@ -49,14 +49,14 @@ def request(
     )
 
 
-def cache_with(frame: memoryview, templates: ProduceShapes | None = None) -> ProduceShapes:
-    templates = templates or ProduceShapes()
+def cache_with(frame: memoryview, templates: ProduceTemplateCache | None = None) -> ProduceTemplateCache:
+    templates = templates or ProduceTemplateCache()
     header, position = parse_request_header(frame)
     templates.learn(frame, header, decode_produce(frame, position, header.version, NAMES))
     return templates
 
 
-def agrees(templates: ProduceShapes, frame: memoryview) -> bool:
+def agrees(templates: ProduceTemplateCache, frame: memoryview) -> bool:
     """Return whether the fast path accepts *frame*, and if so, assert that it agrees with the full codec."""
     found = templates.match(frame)
     if found is None:
@@ -100,7 +100,7 @@ def test_fast_path_requires_the_same_known_topic_id() -> None:
 
 
 def test_template_count_is_bounded() -> None:
-    templates = ProduceShapes()
+    templates = ProduceTemplateCache()
     for partition in range(1000):
         cache_with(request("t", partition), templates)
         assert agrees(templates, request("t", partition))
@@ -109,7 +109,7 @@ def test_template_count_is_bounded() -> None:
 
 
 def test_total_template_size_is_bounded() -> None:
-    templates = ProduceShapes()
+    templates = ProduceTemplateCache()
     for number in range(100):
         frame = request(client_id=f"{number:0900}")
         assert agrees(cache_with(frame, templates), frame)

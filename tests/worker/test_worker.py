@@ -22,10 +22,10 @@ from tierd.storage.compaction.job import CleanedGroup, CleanJob
 from tierd.storage.compression import Codec
 from tierd.storage.directory import LogDirectory
 from tierd.storage.log import Log
-from tierd.storage.look import Look, look_at_bytes
+from tierd.storage.look import RecordChecks, validate_batch_bytes
 from tierd.storage.records import Record
 from tierd.worker import messages as m
-from tierd.worker.link import WorkerLink
+from tierd.worker.link import WorkerClient
 
 
 @pytest.fixture
@@ -48,9 +48,9 @@ def job_of(log: Log, history: History, *, reserve_bytes: int = 0) -> CleanJob:
     )
 
 
-def with_worker(work: Callable[[WorkerLink], Awaitable[None]]) -> None:
+def with_worker(work: Callable[[WorkerClient], Awaitable[None]]) -> None:
     async def run() -> None:
-        link = WorkerLink(SystemClock())
+        link = WorkerClient(SystemClock())
         try:
             await asyncio.wait_for(work(link), 60)
         finally:
@@ -68,7 +68,7 @@ def test_groups_come_in_order_and_before_the_report(written: tuple[LogDirectory,
         taken.append(group.base)
         return log.compaction.swap_in(group)
 
-    async def work(link: WorkerLink) -> None:
+    async def work(link: WorkerClient) -> None:
         report = await link.clean(job_of(log, history), take)
         assert len(taken) > 1
         assert taken == sorted(taken)
@@ -82,7 +82,7 @@ def test_groups_come_in_order_and_before_the_report(written: tuple[LogDirectory,
 def test_one_worker_does_many_jobs(written: tuple[LogDirectory, Log, History]) -> None:
     _, log, history = written
 
-    async def work(link: WorkerLink) -> None:
+    async def work(link: WorkerClient) -> None:
         assert link.pid is None  # none without work
         for _ in range(3):
             await link.clean(job_of(log, history), lambda _: True)
@@ -96,7 +96,7 @@ def test_a_killed_worker_fails_its_job_and_the_next_job_starts_another(
 ) -> None:
     _, log, history = written
 
-    async def work(link: WorkerLink) -> None:
+    async def work(link: WorkerClient) -> None:
         def kill(_: CleanedGroup) -> bool:
             assert link.pid is not None
             os.kill(link.pid, signal.SIGKILL)
@@ -125,7 +125,7 @@ def test_a_job_that_is_given_up_stops(written: tuple[LogDirectory, Log, History]
         taken.append(group)
         return False
 
-    async def work(link: WorkerLink) -> None:
+    async def work(link: WorkerClient) -> None:
         job = job_of(log, history)
         await asyncio.gather(link.clean(job, refuse), return_exceptions=True)
         assert len(taken) == 1
@@ -141,7 +141,7 @@ def test_a_job_that_is_given_up_stops(written: tuple[LogDirectory, Log, History]
 def test_errors_come_across(written: tuple[LogDirectory, Log, History]) -> None:
     _, log, history = written
 
-    async def work(link: WorkerLink) -> None:
+    async def work(link: WorkerClient) -> None:
         with pytest.raises(DiskFull, match="reserve"):
             await link.clean(job_of(log, history, reserve_bytes=1 << 60), lambda _: True)
         job = job_of(log, history)
@@ -172,12 +172,16 @@ def test_a_batch_is_looked_at_there_as_here(memfd: bool, monkeypatch: pytest.Mon
     keyless = [Record(n, n, None if n == 7 else b"k", b"v" * 100) for n in range(3000)]
     good, bad = (bytes(encode_batch(rows, codec=Codec.ZSTD)) for rows in (keyless[:7], keyless))
     broken = good[:-5] + bytes(5)
-    looks = [Look("t-0", decode=True, keys=True), Look("t-0", (3, 5)), Look("t-0", (0, 9000), decode=True)]
+    looks = [
+        RecordChecks("t-0", decode=True, keys=True),
+        RecordChecks("t-0", (3, 5)),
+        RecordChecks("t-0", (0, 9000), decode=True),
+    ]
 
-    async def work(link: WorkerLink) -> None:
+    async def work(link: WorkerClient) -> None:
         asked = [(memoryview(raw), look) for raw in (good, bad, broken) for look in looks]
         found = await asyncio.gather(*(link.look(*one) for one in asked))
-        assert list(found) == [look_at_bytes(*one) for one in asked]
+        assert list(found) == [validate_batch_bytes(*one) for one in asked]
         assert len({verdict.keyless for verdict in found}) == 2
         assert any(verdict.out_of_range for verdict in found)
         assert any(verdict.broken for verdict in found)

@@ -21,6 +21,6 @@ class SystemClock:
         return time.monotonic_ns() // 1_000_000
 
 
-def utc(at_ms: int) -> str:
+def format_utc(at_ms: int) -> str:
     """Format a wall clock time. Raise OverflowError, ValueError or OSError if it is outside the calendar's range."""
     return datetime.fromtimestamp(at_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")

@@ -12,18 +12,18 @@ def raise_limit() -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
-def for_sockets() -> int | None:
+def max_client_sockets() -> int | None:
     """Return how many connections leave enough descriptors for the logs to accept writes, or None if unlimited."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return None if soft == resource.RLIM_INFINITY else max(soft // 2, soft - _LOGS - _REMOTE - _REST, 1)
 
 
-def for_logs() -> int:
+def max_open_log_files() -> int:
     """Return how many log files may stay open: at most a quarter of the limit."""
     return _share(_LOGS, 4)
 
 
-def for_remote_reads() -> int:
+def max_remote_read_files() -> int:
     """Return how many read cache files may be in use for fetch responses: at most an eighth of the limit."""
     return _share(_REMOTE, 8)
 

@@ -57,7 +57,7 @@ class Disk(Protocol):
         """Return the space available to this process on the file system of *path*."""
 
 
-def publish(disk: Disk, path: Path, data: Buffer) -> None:
+def write_atomically(disk: Disk, path: Path, data: Buffer) -> None:
     """Replace *path* with *data* durably. After a power loss, it has either the old or the new content."""
     tmp = path.with_name(path.name + ".tmp")
     disk.write_new(tmp, data)

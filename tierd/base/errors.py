@@ -40,5 +40,5 @@ class DiskFull(TierdError):
     """A local disk is full or below its reserve. Writes succeed again once there is space."""
 
 
-class Usage(TierdError):
+class UsageError(TierdError):
     """The arguments or settings are invalid. Exit code 2."""

@@ -2,7 +2,7 @@
 
 from enum import IntEnum
 
-from tierd.base.errors import RemoteUnavailable, StartRefused, TierdError, Usage
+from tierd.base.errors import RemoteUnavailable, StartRefused, TierdError, UsageError
 
 
 class Exit(IntEnum):
@@ -21,11 +21,11 @@ class Exit(IntEnum):
 
 
 _BY_ERROR: tuple[tuple[type[TierdError], Exit], ...] = (
-    (Usage, Exit.USAGE),
+    (UsageError, Exit.USAGE),
     (StartRefused, Exit.REFUSED),
     (RemoteUnavailable, Exit.BUCKET_SILENT),
 )
 
 
-def exit_of(error: TierdError) -> Exit:
+def exit_code_for(error: TierdError) -> Exit:
     return next((code for kind, code in _BY_ERROR if isinstance(error, kind)), Exit.FAILED)

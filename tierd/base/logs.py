@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 _STANDARD = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
 
 
-class FactFormatter(logging.Formatter):
+class KeyValueFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         when = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds").removesuffix("+00:00")
         fields = "".join(
@@ -26,10 +26,10 @@ class FactFormatter(logging.Formatter):
         return text
 
 
-def to_stderr(level: str) -> None:
+def configure_logging(level: str) -> None:
     """Log to stderr: tierd's messages from *level* (debug, info, warning, error) up, and libraries' from warning up."""
     handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(FactFormatter())
+    handler.setFormatter(KeyValueFormatter())
     logging.basicConfig(handlers=[handler], level=logging.WARNING, force=True)
     logging.getLogger("tierd").setLevel(level.upper())
     # APScheduler warns when a job is due while it is still running. That is expected: the next run catches up.
@@ -44,7 +44,7 @@ def _format_value(value: object) -> str:
 _MAX_KEYS = 10_000
 
 
-class Doubling:
+class FailureLogThrottle:
     """Selects which repeats of a failure to log: the 1st, 2nd, 4th, 8th and so on."""
 
     def __init__(self, most: int = _MAX_KEYS) -> None:

@@ -41,5 +41,5 @@ class Session:
     tls: bool = False
 
 
-NOBODY: Final = Session()
+NO_SESSION: Final = Session()
 """The session of a request that did not come from a connection."""

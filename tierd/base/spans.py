@@ -8,7 +8,7 @@ Span = tuple[int, int]
 
 
 @dataclass(frozen=True, slots=True)
-class Awaited:
+class PendingGap:
     """Offsets [start, stop) that are missing from a log but may still arrive. Consumers wait at *start*."""
 
     start: int
@@ -17,7 +17,7 @@ class Awaited:
     """Where read_committed consumers wait: the start of a transaction that may end in the missing range."""
 
 
-def runs(spans: Iterable[Span]) -> list[Span]:
+def merge_spans(spans: Iterable[Span]) -> list[Span]:
     """Merge adjacent and overlapping ranges, and return them in ascending order."""
     joined: list[Span] = []
     for start, stop in sorted(spans):
@@ -30,7 +30,7 @@ def runs(spans: Iterable[Span]) -> list[Span]:
 
 def covers(spans: Iterable[Span], start: int, stop: int) -> bool:
     """Return whether *spans* contain every offset in [start, stop)."""
-    return any(begin <= start and stop <= end for begin, end in runs(spans))
+    return any(begin <= start and stop <= end for begin, end in merge_spans(spans))
 
 
 def uncovered(spans: Iterable[Span], start: int, stop: int) -> list[Span]:

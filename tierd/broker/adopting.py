@@ -6,7 +6,7 @@ from pathlib import Path
 
 from tierd.base.errors import CorruptFile, StartRefused
 from tierd.base.ids import PartitionId, TopicPartition
-from tierd.broker.homes import Homes
+from tierd.broker.homes import DataDirs
 from tierd.broker.registry import Registry, TopicRow
 from tierd.storage.checkpoints import read_checkpoint
 from tierd.storage.directory import LogDirectory
@@ -17,7 +17,7 @@ from tierd.storage.names import RECOVERY_POINT_CHECKPOINT, Mark, Suffix, parse_s
 log = logging.getLogger(__name__)
 
 
-def say_what_is_missing(topic: str, logs: Mapping[int, Log]) -> None:
+def log_nonzero_starts(topic: str, logs: Mapping[int, Log]) -> None:
     """Log adopted partitions that start above offset 0: their older records may be in a bucket that is not
     configured."""
     above = [f"{topic}-{number} from {part.local_start}" for number, part in sorted(logs.items()) if part.local_start]
@@ -29,7 +29,7 @@ def say_what_is_missing(topic: str, logs: Mapping[int, Log]) -> None:
         )
 
 
-def refuse_copies(rows: Mapping[str, TopicRow], found: Mapping[str, Mapping[int, Log]]) -> None:
+def check_duplicate_topic_ids(rows: Mapping[str, TopicRow], found: Mapping[str, Mapping[int, Log]]) -> None:
     """Raise StartRefused if a directory has the topic id of a topic with another name.
 
     Such a directory was copied or renamed, and two logs must not be uploaded to the same keys in the bucket.
@@ -45,7 +45,7 @@ def refuse_copies(rows: Mapping[str, TopicRow], found: Mapping[str, Mapping[int,
                 )
 
 
-def listed(directory: LogDirectory, file: str) -> frozenset[TopicPartition]:
+def checkpointed_partitions(directory: LogDirectory, file: str) -> frozenset[TopicPartition]:
     """Return the partitions that the directory's checkpoint *file* lists."""
     try:
         return frozenset(read_checkpoint(directory.path / file) or ())
@@ -53,7 +53,9 @@ def listed(directory: LogDirectory, file: str) -> frozenset[TopicPartition]:
         return frozenset()  # Already reported when the directory was opened.
 
 
-def refuse_strangers(registry: Registry, data_dirs: Homes, found: Mapping[str, Mapping[int, Log]]) -> None:
+def check_unregistered_partitions(
+    registry: Registry, data_dirs: DataDirs, found: Mapping[str, Mapping[int, Log]]
+) -> None:
     """Raise StartRefused if a partition directory was copied to another partition number of the same topic.
 
     Adopting the copy would permanently raise the partition count and change the partition of every key. The topic id
@@ -65,7 +67,7 @@ def refuse_strangers(registry: Registry, data_dirs: Homes, found: Mapping[str, M
     rows = {row.name: row for row in registry.topics()}
     placements = registry.placements()
     checkpointed = {
-        data_dir.path: listed(data_dir.directory, RECOVERY_POINT_CHECKPOINT)
+        data_dir.path: checkpointed_partitions(data_dir.directory, RECOVERY_POINT_CHECKPOINT)
         for data_dir in data_dirs
         if data_dir.directory
     }
@@ -98,7 +100,7 @@ def _first_missing_number(row: TopicRow, logs: Mapping[int, Log]) -> int | None:
     return None if row.adopted else next((n for n in range(row.partitions, max(logs) + 2) if n not in logs), None)
 
 
-def _refuse(data_dirs: Homes, candidate: Log, reason: str) -> None:
+def _refuse(data_dirs: DataDirs, candidate: Log, reason: str) -> None:
     directory = data_dirs.of(candidate).directory
     assert directory is not None
     directory.logs.pop(candidate.name).close()  # Keep it out of the checkpoints written at shutdown.
@@ -137,7 +139,7 @@ def _first_headers(directory: Path) -> dict[int, bytes]:
     return {base: header for base, header in headers.items() if header}
 
 
-def without_id(
+def topics_without_id(
     directories: Iterable[LogDirectory], known: Container[str], now_ms: int
 ) -> Iterator[tuple[TopicRow, dict[int, Log]]]:
     """Yield a registry row and the logs of each topic that has no topic id.

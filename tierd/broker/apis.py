@@ -14,31 +14,31 @@ from tierd.broker.directory_apis import (
     DescribeLogDirs,
     ListPartitionReassignments,
 )
-from tierd.broker.entrances import Advertised
-from tierd.broker.group_ports import OneNode, once_settled
-from tierd.broker.groups.admin import GroupAdmin
-from tierd.broker.groups.consumer.handlers import ConsumerHandlers
-from tierd.broker.groups.consumer.mixed import MixedGroups
+from tierd.broker.entrances import AdvertisedAddress
+from tierd.broker.group_ports import SingleNodeLocator, with_durable_appends
+from tierd.broker.groups.admin import GroupAdminHandlers
+from tierd.broker.groups.consumer.handlers import ConsumerGroupHandlers
+from tierd.broker.groups.consumer.mixed import ClassicMemberAdapter
 from tierd.broker.groups.handlers import GroupHandlers
 from tierd.broker.handler_types import ControlHandler
 from tierd.broker.list_offsets import ListOffsets
-from tierd.broker.metadata import Metadata
+from tierd.broker.metadata import MetadataHandler
 from tierd.broker.node_apis import ElectLeaders, OffsetForLeaderEpoch
-from tierd.broker.offset_ids import OffsetsById
+from tierd.broker.offset_ids import OffsetTopicIdAdapter
 from tierd.broker.operations import Operation
-from tierd.broker.parts import Parts
+from tierd.broker.parts import BrokerComponents
 from tierd.broker.producer_apis import DescribeProducers, WriteTxnMarkers
-from tierd.broker.sasl.user_apis import UserApis
+from tierd.broker.sasl.user_apis import CredentialHandlers
 from tierd.broker.security import guard_cluster, guard_groups
-from tierd.broker.security.acl_apis import AclApis
-from tierd.broker.security.acls import Kind
-from tierd.broker.security.audited import audited
-from tierd.broker.security.guard_topics import TopicGuards
-from tierd.broker.security.guard_transactions import TransactionGuards
-from tierd.broker.security.guarding import Guard, guarded
-from tierd.broker.security.mutations import Mutations
-from tierd.broker.security.only_read import only_read
-from tierd.broker.security.quota_apis import QuotaApis
+from tierd.broker.security.acl_apis import AclHandlers
+from tierd.broker.security.acls import ResourceType
+from tierd.broker.security.audited import with_auditing
+from tierd.broker.security.guard_topics import TopicChecks
+from tierd.broker.security.guard_transactions import TransactionChecks
+from tierd.broker.security.guarding import ApiCheck, with_authorization
+from tierd.broker.security.mutations import MutationQuota
+from tierd.broker.security.only_read import with_read_only
+from tierd.broker.security.quota_apis import QuotaHandlers
 from tierd.broker.topic_apis import CreateTopics, DeleteTopics
 from tierd.broker.transactions.handlers import TransactionHandlers
 from tierd.config.model import OWN
@@ -48,7 +48,7 @@ from tierd.wire.header import RequestHeader
 _Handlers = dict[ApiKey, ControlHandler]
 
 
-def handlers(components: Parts, cluster_id: str, advertised: Advertised) -> _Handlers:
+def build_handlers(components: BrokerComponents, cluster_id: str, advertised: AdvertisedAddress) -> _Handlers:
     """Return all handlers, wrapped with the quota, read-only, ACL and audit checks that are configured."""
     table = {
         **_topic_handlers(components, advertised),
@@ -56,38 +56,38 @@ def handlers(components: Parts, cluster_id: str, advertised: Advertised) -> _Han
         **_cluster_handlers(components, cluster_id, advertised),
         **_group_handlers(components, advertised),
         **_transaction_handlers(components),
-        **UserApis(components.users).table(),
-        **AclApis(components.authorizer).table(),
-        **QuotaApis(components.quotas).table(),
+        **CredentialHandlers(components.users).table(),
+        **AclHandlers(components.authorizer).table(),
+        **QuotaHandlers(components.quotas).table(),
     }
-    table |= Mutations(components.quotas, components.partitions, components.settings.num_partitions).counted(table)
+    table |= MutationQuota(components.quotas, components.partitions, components.settings.num_partitions).wrap(table)
     if components.settings.mode != OWN:
-        table = only_read(table, guards(components))
+        table = with_read_only(table, build_guards(components))
     if components.authorizer is not None:
-        table = guarded(table, guards(components), components.authorizer)
-    table = OffsetsById(components.partitions).before(table)
-    return table if components.audit is None else audited(table, components.audit, components.partitions)
+        table = with_authorization(table, build_guards(components), components.authorizer)
+    table = OffsetTopicIdAdapter(components.partitions).wrap(table)
+    return table if components.audit is None else with_auditing(table, components.audit, components.partitions)
 
 
-def guards(components: Parts) -> dict[ApiKey, Guard]:
+def build_guards(components: BrokerComponents) -> dict[ApiKey, ApiCheck]:
     """Return the authorization check of each API."""
-    topics = TopicGuards(components.partitions, auto_create=components.settings.auto_create_topics)
+    topics = TopicChecks(components.partitions, auto_create=components.settings.auto_create_topics)
     return {
         **topics.table(),
         **guard_cluster.table(),
         **guard_groups.table(),
-        **TransactionGuards(components.partitions).table(),
+        **TransactionChecks(components.partitions).table(),
     }
 
 
-def _topic_handlers(components: Parts, advertised: Advertised) -> _Handlers:
+def _topic_handlers(components: BrokerComponents, advertised: AdvertisedAddress) -> _Handlers:
     settings, topics, partitions = components.settings, components.topics, components.partitions
     alter = AlterConfigs(topics, partitions)
     return {
         ApiKey.CREATE_TOPICS: CreateTopics(
             topics, partitions, node_id=settings.node_id, default_partitions=settings.num_partitions
         ),
-        ApiKey.DELETE_TOPICS: DeleteTopics(topics, partitions, deleted=components.coordinator.forget_topic),
+        ApiKey.DELETE_TOPICS: DeleteTopics(topics, partitions, deleted=components.coordinator.delete_topic_offsets),
         ApiKey.CREATE_PARTITIONS: CreatePartitions(topics, node_id=settings.node_id),
         ApiKey.DESCRIBE_CONFIGS: DescribeConfigs(partitions, settings, advertised),
         ApiKey.ALTER_CONFIGS: alter,
@@ -95,7 +95,7 @@ def _topic_handlers(components: Parts, advertised: Advertised) -> _Handlers:
     }
 
 
-def _record_handlers(components: Parts) -> _Handlers:
+def _record_handlers(components: BrokerComponents) -> _Handlers:
     return {
         ApiKey.LIST_OFFSETS: ListOffsets(components.partitions, components.tier, components.lookup_threads),
         ApiKey.DELETE_RECORDS: components.delete_records,
@@ -104,10 +104,10 @@ def _record_handlers(components: Parts) -> _Handlers:
     }
 
 
-def _cluster_handlers(components: Parts, cluster_id: str, advertised: Advertised) -> _Handlers:
+def _cluster_handlers(components: BrokerComponents, cluster_id: str, advertised: AdvertisedAddress) -> _Handlers:
     settings, partitions, moves = components.settings, components.partitions, components.moves
     node_id = settings.node_id
-    metadata = Metadata(
+    metadata = MetadataHandler(
         components.topics,
         partitions,
         node_id=node_id,
@@ -130,42 +130,42 @@ def _cluster_handlers(components: Parts, cluster_id: str, advertised: Advertised
     }
 
 
-def _group_handlers(components: Parts, advertised: Advertised) -> _Handlers:
+def _group_handlers(components: BrokerComponents, advertised: AdvertisedAddress) -> _Handlers:
     coordinator, topic_ids = components.coordinator, components.topic_ids
-    node = OneNode(components.settings.node_id, advertised)
+    node = SingleNodeLocator(components.settings.node_id, advertised)
     table = {
         **GroupHandlers(
             coordinator,
             topic_ids,
             node,
             verifier=components.transactions,
-            mixed=MixedGroups(coordinator, components.consumer_groups, topic_ids),
+            mixed=ClassicMemberAdapter(coordinator, components.consumer_groups, topic_ids),
             sees=_topic_visibility(components),
         ).table(),
-        **ConsumerHandlers(
+        **ConsumerGroupHandlers(
             coordinator, components.consumer_groups, topic_ids, sees=_topic_visibility(components)
         ).table(),
-        **GroupAdmin(coordinator, topic_ids).table(),
+        **GroupAdminHandlers(coordinator, topic_ids).table(),
     }
-    return {**once_settled(table, components.offsets)}
+    return {**with_durable_appends(table, components.offsets)}
 
 
-def _topic_visibility(components: Parts) -> Callable[[RequestHeader], Callable[[str], bool]]:
+def _topic_visibility(components: BrokerComponents) -> Callable[[RequestHeader], Callable[[str], bool]]:
     """Return a factory for the filter that limits a topic listing to what the request's principal may describe."""
     authorizer = components.authorizer
     if authorizer is None:
         return lambda header: lambda topic: True
 
     def filter_for(header: RequestHeader) -> Callable[[str], bool]:
-        rights = authorizer.rights(header.session)
-        return lambda topic: rights.may(Operation.DESCRIBE, Kind.TOPIC, topic)
+        rights = authorizer.permissions(header.session)
+        return lambda topic: rights.may(Operation.DESCRIBE, ResourceType.TOPIC, topic)
 
     return filter_for
 
 
-def _transaction_handlers(components: Parts) -> _Handlers:
+def _transaction_handlers(components: BrokerComponents) -> _Handlers:
     ids = components.producer_ids
     txn_handlers = TransactionHandlers(
-        components.transactions, components.topic_ids, ids.next_id, components.offsets.ensure, ids.ready
+        components.transactions, components.topic_ids, ids.next_id, components.offsets.ensure, ids.prefetch
     )
     return {**txn_handlers.table(), ApiKey.WRITE_TXN_MARKERS: WriteTxnMarkers(components.markers)}

@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.broker.partition import Partition
-from tierd.broker.partitions import Partitions, Topic
+from tierd.broker.partitions import PartitionManager, Topic
 from tierd.broker.registry import TopicRow
 from tierd.config.topic import TopicSettings
 from tierd.config.topic_rules import TopicConfigError
@@ -18,19 +18,19 @@ from tierd.remote.view import ArchivedPartition, ArchivedTopic
 from tierd.storage.directory import LogDirectory
 from tierd.storage.epochs import EpochEntry
 from tierd.storage.log import Log
-from tierd.storage.remote_only import remote_only
+from tierd.storage.remote_only import make_remote_only_log
 
 log = logging.getLogger(__name__)
 
 
-MakeLog = Callable[[ArchivedTopic, int, TopicSettings], Log]
+LogFactory = Callable[[ArchivedTopic, int, TopicSettings], Log]
 """Returns the log for a partition number. Called again whenever the partition changes."""
 
 
-class Archived:
+class ArchivedTopics:
     """Keeps the served topics in step with the topics in the bucket."""
 
-    def __init__(self, partitions: Partitions, make_log: MakeLog) -> None:
+    def __init__(self, partitions: PartitionManager, make_log: LogFactory) -> None:
         self._partitions = partitions
         self._make_log = make_log
         self._served: dict[Uuid, ArchivedTopic] = {}
@@ -96,7 +96,7 @@ class Archived:
             local_log = self._make_log(topic, number, served.settings)
             partition = served.partitions.get(number)
             if partition is None:
-                partition = self._partitions.take(served, number, local_log)
+                partition = self._partitions.add_partition(served, number, local_log)
             partition.log = local_log
             _apply_remote_state(partition, archived_partition)
             partition.wake()
@@ -105,12 +105,12 @@ class Archived:
         self._partitions.generation += 1
 
 
-def logs_without_files(data_dir: LogDirectory) -> MakeLog:
+def remote_only_log_factory(data_dir: LogDirectory) -> LogFactory:
     """Return a factory of remote-only logs. *data_dir* is the data directory of the internal topics."""
 
     def make(topic: ArchivedTopic, number: int, settings: TopicSettings) -> Log:
         archived_partition = topic.partitions[number]
-        return remote_only(
+        return make_remote_only_log(
             data_dir.context,
             data_dir.path,
             TopicPartition(topic.name, number),

@@ -5,19 +5,19 @@ from pathlib import Path
 from typing import Protocol
 
 from tierd.base.clock import Clock
-from tierd.broker.apis import handlers
-from tierd.broker.dispatch import Dispatch
-from tierd.broker.homes import Home, NoDirectoryLeft
+from tierd.broker.apis import build_handlers
+from tierd.broker.dispatch import RequestDispatcher
+from tierd.broker.homes import DataDir, NoDirectoryLeft
 from tierd.broker.listeners import Listeners
-from tierd.broker.listings import Listings
-from tierd.broker.partitions import Partitions
-from tierd.broker.parts import FilesTier, Parts
-from tierd.broker.ports import Looker, RemoteTier, Worker
+from tierd.broker.listings import LargeResponseLimiter
+from tierd.broker.partitions import PartitionManager
+from tierd.broker.parts import BrokerComponents, MetadataBackupTier
+from tierd.broker.ports import BatchValidator, RemoteTier, Worker
 from tierd.broker.registry import Registry
-from tierd.broker.security.throttle import Throttle
+from tierd.broker.security.throttle import RequestThrottler
 from tierd.broker.sending import ReadFailed
 from tierd.broker.server import Server
-from tierd.broker.status import status
+from tierd.broker.status import build_status
 from tierd.config.model import Settings
 
 STOP_GRACE_S = 5.0
@@ -35,18 +35,18 @@ class Broker:
         self,
         settings: Settings,
         registry: Registry,
-        partitions: Partitions,
+        partitions: PartitionManager,
         tier: RemoteTier | None,
         clock: Clock,
         *,
         cluster_id: str,
         worker: Worker | None = None,
-        looker: Looker | None = None,
-        files: FilesTier | None = None,
+        looker: BatchValidator | None = None,
+        files: MetadataBackupTier | None = None,
     ) -> None:
         """Without a *worker*, nothing is compacted. Without a *looker*, large batches are validated in a thread.
         *files* stores backups of group offsets, ACLs and quotas in the bucket."""
-        parts = self.parts = Parts(
+        parts = self.components = BrokerComponents(
             settings, registry, partitions, tier, clock, worker=worker, looker=looker, files=files
         )
         self.settings, self.partitions, self.tier = settings, partitions, tier
@@ -56,13 +56,15 @@ class Broker:
         self.housekeeping_task: asyncio.Task[None] | None = None
         """Ends when the broker stops, or with an error that must terminate the daemon."""
         self._background: dict[_Service, asyncio.Task[None]] = {}
-        control = handlers(parts, cluster_id, self.listeners.advertised)
+        control = build_handlers(parts, cluster_id, self.listeners.advertised)
         self.server = Server(
-            Throttle(
-                Dispatch(parts.produce, parts.fetch, control, parts.counters, Listings(partitions)),
+            RequestThrottler(
+                RequestDispatcher(
+                    parts.produce, parts.fetch, control, parts.counters, LargeResponseLimiter(partitions)
+                ),
                 parts.quotas,
                 parts.counters,
-                parts.slow_disks,
+                parts.disk_throttle,
             ),
             settings.listener,
             clock,
@@ -71,17 +73,19 @@ class Broker:
             parts.counters,
         )
         self.server.audit = parts.audit
-        parts.users.removed = self.server.drop
+        parts.users.on_removed = self.server.disconnect_users
 
     async def start(self) -> tuple[str, int]:
         """Start serving and return the bound address of the first listener. Raise StartRefused if one is in use."""
-        parts = self.parts
+        parts = self.components
         await self.topics.resume()
         address = self.listeners.open(self.server)
         self.housekeeping_task = asyncio.create_task(self.housekeeping.run())
-        self.partitions.outages.watch(asyncio.get_running_loop().call_soon_threadsafe, self._directory_failed)
+        self.partitions.offline_partitions.watch(
+            asyncio.get_running_loop().call_soon_threadsafe, self._directory_failed
+        )
         await self.moves.resume()
-        for service in (self.moves, parts.transactions, parts.expiry, *parts.exports, parts.cleaning):
+        for service in (self.moves, parts.transactions, parts.expiry, *parts.exports, parts.log_cleaner):
             if service is not None:
                 self._spawn(service)
         return address
@@ -89,7 +93,7 @@ class Broker:
     def reconfigure(self, settings: Settings) -> None:
         """Apply the reloadable settings (see `config.reload`). The caller leaves all other settings unchanged."""
         self.settings = settings
-        self.parts.slow_disks.limit(settings.disk_slow_bytes)
+        self.components.disk_throttle.set_limit(settings.disk_slow_bytes)
 
     def _spawn(self, service: _Service) -> None:
         task = self._background[service] = asyncio.create_task(service.run())
@@ -101,14 +105,14 @@ class Broker:
             await asyncio.wait({self._background[service]})
 
     def _read_failed(self, error: ReadFailed) -> None:
-        for data_dir in self.partitions.homes:
+        for data_dir in self.partitions.data_dirs:
             if data_dir.directory is not None and Path(error.filename).is_relative_to(data_dir.path):
                 data_dir.directory.health.note(error)
 
-    def _directory_failed(self, data_dir: Home) -> None:
+    def _directory_failed(self, data_dir: DataDir) -> None:
         self.partitions.take_offline(data_dir)
         if not self.partitions.directories:
-            self.housekeeping.fail(NoDirectoryLeft(self.partitions.homes.offline))
+            self.housekeeping.fail(NoDirectoryLeft(self.partitions.data_dirs.offline))
 
     def _on_service_exit(self, task: "asyncio.Task[None]") -> None:
         error = None if task.cancelled() else task.exception()
@@ -117,7 +121,7 @@ class Broker:
 
     async def stop(self, *, quick: bool = False) -> None:
         """Finish in-flight requests (unless *quick*), close connections and stop background work. Logs stay open."""
-        parts = self.parts
+        parts = self.components
         parts.fetch.stop()
         self.listeners.close()
         await self.server.stop(0 if quick else STOP_GRACE_S)
@@ -128,7 +132,7 @@ class Broker:
         await self._join(parts.transactions)
         parts.consumer_groups.close()
         parts.coordinator.close()
-        await parts.behind.close()
+        await parts.deferred_appends.close()
         await self.topics.close()
         if parts.authorizer is not None:
             await parts.authorizer.close()
@@ -139,9 +143,9 @@ class Broker:
             await parts.remote_reads.close()
         await self.stop_cleaning()
         await self.stop_moves()
-        await parts.repair_thread.close()
+        await parts.segment_repairer.close()
         self.housekeeping.stop()
-        self.partitions.outages.unwatch()
+        self.partitions.offline_partitions.unwatch()
         if self.housekeeping_task is not None:
             await self.housekeeping_task
         if parts.audit is not None:
@@ -152,7 +156,7 @@ class Broker:
 
     async def _stop_exports(self) -> None:
         """Cancel backups in flight, so that an unresponsive bucket cannot delay shutdown."""
-        for export in self.parts.exports:
+        for export in self.components.exports:
             if export in self._background:
                 self._background[export].cancel()
                 await self._join(export)
@@ -164,10 +168,10 @@ class Broker:
 
     async def stop_cleaning(self) -> None:
         """Abort the compaction in progress. Segments that were already swapped in are kept."""
-        if self.parts.cleaning is not None:
-            self.parts.cleaning.stop()
-            await self._join(self.parts.cleaning)
+        if self.components.log_cleaner is not None:
+            self.components.log_cleaner.stop()
+            await self._join(self.components.log_cleaner)
 
     async def status(self) -> dict[str, object]:
         """Return the document that `tierd status` displays."""
-        return await status(self.partitions, self.tier)
+        return await build_status(self.partitions, self.tier)

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
 
 from tierd.base.errors import DiskFull
-from tierd.broker.ongoing import Ongoing
+from tierd.broker.ongoing import BackgroundTasks
 
 log = logging.getLogger(__name__)
 
@@ -18,40 +18,40 @@ _THREADS = 4
 _T = TypeVar("_T")
 
 
-class Changes:
+class TopicChangeQueue:
     """Event loop thread only."""
 
     def __init__(self) -> None:
-        self.turn = asyncio.Lock()
+        self.lock = asyncio.Lock()
         """Held from the validation of a change until it is applied. Waiters acquire it in FIFO order."""
         self._threads = ThreadPoolExecutor(_THREADS, "topics")
-        self._tasks = Ongoing()
+        self._tasks = BackgroundTasks()
         self._closed = False
 
     async def in_thread(self, work: Callable[..., _T], *args: object) -> _T:
         return await asyncio.get_running_loop().run_in_executor(self._threads, work, *args)
 
-    async def whole(self, work: Coroutine[Any, Any, _T]) -> _T:
+    async def run_shielded(self, work: Coroutine[Any, Any, _T]) -> _T:
         """Run *work* and return its result. Cancelling the caller does not cancel the work."""
-        return await self._tasks.whole(work)
+        return await self._tasks.run_shielded(work)
 
-    def begin(self, event: str, work: Coroutine[Any, Any, None]) -> None:
+    def submit(self, event: str, work: Coroutine[Any, Any, None]) -> None:
         """Run *work* in the background. If it hits a disk error, or the queue is closed, log *event* and drop the
         change: the tierer reports it again at the next startup."""
         if self._closed:
             work.close()
             log.info("%s: skipped during shutdown", event)
         else:
-            self._tasks.begin(_log_disk_errors(event, work))
+            self._tasks.spawn(_log_disk_errors(event, work))
 
-    async def settle(self) -> None:
+    async def drain(self) -> None:
         """Wait for all changes in progress."""
-        await self._tasks.settle()
+        await self._tasks.drain()
 
     async def close(self) -> None:
         """Wait for the changes in progress and reject new ones."""
         self._closed = True
-        await self._tasks.settle()
+        await self._tasks.drain()
         self._threads.shutdown()
 
 

@@ -15,13 +15,13 @@ from tierd.base.errors import CorruptFile, DiskFull, RemoteUnavailable, TierdErr
 from tierd.base.ids import PartitionId
 from tierd.broker.counters import Counters
 from tierd.broker.partition import Partition
-from tierd.broker.partitions import Partitions
+from tierd.broker.partitions import PartitionManager
 from tierd.broker.ports import RemoteTier, Worker
-from tierd.broker.turns import in_turns
+from tierd.broker.turns import iter_yielding
 from tierd.remote.view import ClaimState, RemotePartition
 from tierd.storage.compaction.job import CleanedGroup
 from tierd.storage.compaction.plan import CleanPlan
-from tierd.storage.errors import Repairing, StorageFailed
+from tierd.storage.errors import RepairInProgress, StorageFailed
 
 log = logging.getLogger(__name__)
 
@@ -37,7 +37,7 @@ _TRANSIENT_BACKOFF_MS = 30_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class CleaningLimits:
+class CleanerLimits:
     memory_bytes: int
     """For the offset map."""
     reserve_bytes: int
@@ -46,17 +46,17 @@ class CleaningLimits:
     """Delay between scans when no partition needs cleaning."""
 
 
-class Cleaning:
+class LogCleaner:
     """Event loop thread only. *changed* is called for each partition whose checkpoint must be rewritten."""
 
     def __init__(
         self,
-        partitions: Partitions,
+        partitions: PartitionManager,
         worker: Worker,
         tier: RemoteTier | None,
         clock: Clock,
         counters: Counters,
-        limits: CleaningLimits,
+        limits: CleanerLimits,
         *,
         changed: Callable[[Partition], None],
     ) -> None:
@@ -94,7 +94,7 @@ class Cleaning:
     async def _dirtiest(self) -> Partition | None:
         """Return the partition with the highest dirty ratio among those that are due for cleaning."""
         best: tuple[float, Partition] | None = None
-        async for partition in in_turns(self._partitions, _PARTITIONS_PER_YIELD):
+        async for partition in iter_yielding(self._partitions, _PARTITIONS_PER_YIELD):
             plan = self._plan(partition)
             if plan is not None and (best is None or plan.ratio > best[0]):
                 best = plan.ratio, partition
@@ -122,7 +122,7 @@ class Cleaning:
     async def _clean(self, partition: Partition) -> None:
         compaction = partition.log.compaction
         compaction.running = True
-        partition.tell(self._tier)
+        partition.notify_tierer(self._tier)
         try:
             remote = await self._suspend_uploads(partition)
             copied_to = None if remote is None else remote.copied_to
@@ -138,7 +138,7 @@ class Cleaning:
             self._record_failure(partition, error)
         finally:
             compaction.running = False
-            partition.tell(self._tier)
+            partition.notify_tierer(self._tier)
 
     async def _handle_missing_txn_index(self, partition: Partition, error: CorruptFile) -> bool:
         """If *error* was caused by a missing `.txnindex`, register that so that the next attempt succeeds."""
@@ -203,13 +203,13 @@ class Cleaning:
         try:
             return partition.log.compaction.swap_in(group)
         except (StorageFailed, DiskFull, OSError) as error:
-            self._partitions.note(partition, error)
+            self._partitions.check_disk_error(partition, error)
             self._record_failure(partition, error)
             return False
 
     def _record_failure(self, partition: Partition, error: BaseException) -> None:
         """Skip the partition for a while. An unreachable bucket or a running repair does not count as a failure."""
-        transient = isinstance(error, (RemoteUnavailable, TimeoutError, Repairing))
+        transient = isinstance(error, (RemoteUnavailable, TimeoutError, RepairInProgress))
         self._skip_until_ms[partition.id] = self._clock.monotonic_ms() + (
             _TRANSIENT_BACKOFF_MS if transient else _FAILURE_BACKOFF_MS
         )

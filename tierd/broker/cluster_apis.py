@@ -3,12 +3,12 @@
 from collections.abc import Collection
 from typing import Any, Final
 
-from tierd.broker.entrances import Advertised
-from tierd.broker.metadata import Metadata
-from tierd.broker.operations import CLUSTER_OPERATIONS, NOT_ASKED, TOPIC_OPERATIONS
-from tierd.broker.partitions import Partitions
-from tierd.broker.turns import in_turns
-from tierd.config.topic_names import problem
+from tierd.broker.entrances import AdvertisedAddress
+from tierd.broker.metadata import MetadataHandler
+from tierd.broker.operations import CLUSTER_OPERATIONS, OPERATIONS_OMITTED, TOPIC_OPERATIONS
+from tierd.broker.partitions import PartitionManager
+from tierd.broker.turns import iter_yielding
+from tierd.config.topic_names import find_name_error
 from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader
 
@@ -24,7 +24,7 @@ _MAX_PARTITIONS: Final = 2_000
 class DescribeCluster:
     """Describes a single broker that is also the controller."""
 
-    def __init__(self, *, node_id: int, cluster_id: str, advertised: Advertised) -> None:
+    def __init__(self, *, node_id: int, cluster_id: str, advertised: AdvertisedAddress) -> None:
         self._node_id = node_id
         self._cluster_id = cluster_id
         self._advertised = advertised
@@ -40,7 +40,7 @@ class DescribeCluster:
             }
         host, port = self._advertised(header.session.listener)
         broker = {"broker_id": self._node_id, "host": host, "port": port, "rack": None, "is_fenced": False}
-        operations = CLUSTER_OPERATIONS if request.include_cluster_authorized_operations else NOT_ASKED
+        operations = CLUSTER_OPERATIONS if request.include_cluster_authorized_operations else OPERATIONS_OMITTED
         return {
             "error_code": ErrorCode.NONE,
             "endpoint_type": _BROKERS,
@@ -54,7 +54,7 @@ class DescribeCluster:
 class DescribeQuorum:
     """Describes a one-node quorum, like Kafka in combined mode. There is no metadata log, so its offsets are 0."""
 
-    def __init__(self, *, node_id: int, advertised: Advertised) -> None:
+    def __init__(self, *, node_id: int, advertised: AdvertisedAddress) -> None:
         self._node_id = node_id
         self._advertised = advertised
 
@@ -66,7 +66,7 @@ class DescribeQuorum:
                     "topic_name": row.topic_name,
                     "partitions": [_no_quorum(part.partition_index) for part in row.partitions],
                 }
-                async for row in in_turns(request.topics, _TOPICS_PER_YIELD)
+                async for row in iter_yielding(request.topics, _TOPICS_PER_YIELD)
             ]
             return {"error_code": ErrorCode.NONE, "error_message": "", "topics": rows}
         host, port = self._advertised(header.session.listener)
@@ -95,7 +95,7 @@ class DescribeQuorum:
 class DescribeTopicPartitions:
     """Describes the requested topics, or all, sorted by name and paginated with a cursor."""
 
-    def __init__(self, partitions: Partitions, metadata: Metadata) -> None:
+    def __init__(self, partitions: PartitionManager, metadata: MetadataHandler) -> None:
         self._partitions = partitions
         self._metadata = metadata
 
@@ -119,15 +119,17 @@ class DescribeTopicPartitions:
                 return {"topics": rows, "next_cursor": {"topic_name": name, "partition_index": 0}}
             topic = self._partitions.topic(name)
             if topic is None:
-                unknown = problem(name) is None
+                unknown = find_name_error(name) is None
                 code = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION if unknown else ErrorCode.INVALID_TOPIC_EXCEPTION
                 rows.append(_error_row(name, code))
                 continue
             stop = min(first + limit, topic.row.partitions)
-            partition_rows = [{**self._metadata.partition(topic, number), **_NO_ELR} for number in range(first, stop)]
+            partition_rows = [
+                {**self._metadata.partition_row(topic, number), **_NO_ELR} for number in range(first, stop)
+            ]
             rows.append(
                 {
-                    **self._metadata.head(topic),
+                    **self._metadata.topic_fields(topic),
                     "partitions": partition_rows,
                     "topic_authorized_operations": TOPIC_OPERATIONS,
                 }

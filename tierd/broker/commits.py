@@ -11,7 +11,7 @@ from pathlib import Path
 
 from tierd.broker.counters import Counters
 from tierd.broker.partition import Partition
-from tierd.storage.errors import FlushPutOff, StorageFailed
+from tierd.storage.errors import FlushDeferred, StorageFailed
 from tierd.storage.flush import FlushJob
 
 log = logging.getLogger(__name__)
@@ -23,7 +23,7 @@ Waiter = tuple[int, "asyncio.Future[None]"]
 """The log end offset that must be durable, and the future to complete."""
 
 
-class Commits:
+class GroupCommitter:
     """Event loop thread only."""
 
     def __init__(
@@ -119,7 +119,7 @@ class _DirectoryFlusher:
     async def _finish_flush(self, partition: Partition, job: FlushJob, running: "asyncio.Future[None]") -> None:
         try:
             await running
-        except FlushPutOff as error:
+        except FlushDeferred as error:
             log.warning("flush postponed", extra={"partition": str(partition), "why": str(error)})
             return
         except StorageFailed as error:

@@ -5,10 +5,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from tierd.base.errors import DiskFull
-from tierd.broker.entrances import Advertised
-from tierd.broker.partitions import Partitions, Topic
-from tierd.broker.topics import TopicRefused, Topics
-from tierd.broker.turns import in_turns
+from tierd.broker.entrances import AdvertisedAddress
+from tierd.broker.partitions import PartitionManager, Topic
+from tierd.broker.topics import TopicError, TopicManager
+from tierd.broker.turns import iter_yielding
 from tierd.config.model import Settings, daemon_settings
 from tierd.config.places import Secret
 from tierd.config.resolve import Source
@@ -38,14 +38,14 @@ _LISTS = frozenset(
 class DescribeConfigs:
     """Describes topic and broker settings. A resource that is requested more than once is returned once."""
 
-    def __init__(self, partitions: Partitions, settings: Settings, advertised: Advertised) -> None:
+    def __init__(self, partitions: PartitionManager, settings: Settings, advertised: AdvertisedAddress) -> None:
         self._partitions = partitions
         self._settings = settings
         self._advertised = advertised
 
     async def __call__(self, header: RequestHeader, request: Any) -> dict[str, object]:
         documented = getattr(request, "include_documentation", False)
-        resources = in_turns(dict.fromkeys(request.resources), _RESOURCES_PER_YIELD)
+        resources = iter_yielding(dict.fromkeys(request.resources), _RESOURCES_PER_YIELD)
         return {
             "results": [
                 self._handle_resource(resource, request.include_synonyms, documented) async for resource in resources
@@ -55,7 +55,7 @@ class DescribeConfigs:
     def _handle_resource(self, resource: Any, synonyms: bool, documented: bool) -> dict[str, object]:
         try:
             rows = self._rows(resource, synonyms, documented)
-        except TopicRefused as error:
+        except TopicError as error:
             return _result(resource, error.code, error.message, configs=())
         wanted = resource.configuration_keys
         configs = [row for row in rows if wanted is None or row["name"] in wanted]
@@ -66,9 +66,9 @@ class DescribeConfigs:
             return self._topic_rows(_topic(self._partitions, resource.resource_name), synonyms, documented)
         if resource.resource_type == BROKER:
             if resource.resource_name not in ("", str(self._settings.node_id)):
-                raise TopicRefused(ErrorCode.INVALID_REQUEST, f"Unexpected broker id: {resource.resource_name}")
+                raise TopicError(ErrorCode.INVALID_REQUEST, f"Unexpected broker id: {resource.resource_name}")
             return list(self._broker_rows(documented)) if resource.resource_name else []
-        raise TopicRefused(ErrorCode.INVALID_REQUEST, f"Resource type {resource.resource_type} is not supported.")
+        raise TopicError(ErrorCode.INVALID_REQUEST, f"Resource type {resource.resource_type} is not supported.")
 
     def _topic_rows(self, topic: Topic, synonyms: bool, documented: bool) -> list[dict[str, object]]:
         rows = []
@@ -102,12 +102,12 @@ class DescribeConfigs:
 class AlterConfigs:
     """Handles IncrementalAlterConfigs and the older AlterConfigs, which replaces all settings at once."""
 
-    def __init__(self, topics: Topics, partitions: Partitions) -> None:
+    def __init__(self, topics: TopicManager, partitions: PartitionManager) -> None:
         self._topics = topics
         self._partitions = partitions
 
     async def __call__(self, header: RequestHeader, request: Any) -> dict[str, object]:
-        resources = in_turns(request.resources, _RESOURCES_PER_YIELD)
+        resources = iter_yielding(request.resources, _RESOURCES_PER_YIELD)
         return {
             "responses": [await self._handle_resource(resource, request.validate_only) async for resource in resources]
         }
@@ -118,11 +118,11 @@ class AlterConfigs:
                 # Nothing is ever set on the broker, but kafka-reassign-partitions deletes its throttles.
                 return _result(resource, ErrorCode.NONE, None)
             if resource.resource_type != TOPIC:
-                raise TopicRefused(ErrorCode.INVALID_REQUEST, "Only topic configs can be changed at run time.")
+                raise TopicError(ErrorCode.INVALID_REQUEST, "Only topic configs can be changed at run time.")
             topic = _topic(self._partitions, resource.resource_name)
             config = _apply_changes(topic.row.config, resource.configs, self._list_values(topic))
             await self._topics.reconfigure(topic, config, check_only=validate_only)
-        except TopicRefused as error:
+        except TopicError as error:
             return _result(resource, error.code, error.message)
         except (DiskFull, OSError) as error:
             log.error("cannot change topic configuration", extra={"topic": resource.resource_name, "why": str(error)})
@@ -138,7 +138,7 @@ class AlterConfigs:
 class ListConfigResources:
     """Lists the resources that DescribeConfigs can describe."""
 
-    def __init__(self, partitions: Partitions, node_id: int) -> None:
+    def __init__(self, partitions: PartitionManager, node_id: int) -> None:
         self._partitions = partitions
         self._node_id = node_id
 
@@ -162,14 +162,14 @@ def _apply_changes(config: Mapping[str, str], changes: Sequence[Any], lists: Map
     """Return *config* with the changes applied. *lists* are the effective list values. Raise TopicError if invalid."""
     names = [change.name for change in changes]
     if len(set(names)) != len(names):
-        raise TopicRefused(ErrorCode.INVALID_REQUEST, "Error due to duplicate config keys")
+        raise TopicError(ErrorCode.INVALID_REQUEST, "Error due to duplicate config keys")
     if not all(hasattr(change, "config_operation") for change in changes):
         return {change.name: _required_value(change) for change in changes}
     changed = dict(config)
     for change in changes:
         if change.config_operation == _DELETE:
             if change.name not in BY_NAME and change.name not in _THROTTLES:
-                raise TopicRefused(ErrorCode.INVALID_CONFIG, f"Unknown topic config name: {change.name}")
+                raise TopicError(ErrorCode.INVALID_CONFIG, f"Unknown topic config name: {change.name}")
             changed.pop(change.name, None)
         elif change.config_operation == _SET:
             changed[change.name] = _required_value(change)
@@ -181,7 +181,7 @@ def _apply_changes(config: Mapping[str, str], changes: Sequence[Any], lists: Map
 def _apply_list_change(change: Any, current: str | None) -> str:
     """Apply APPEND or SUBTRACT to the comma-separated list *current*."""
     if change.name not in _LISTS or change.config_operation not in (_APPEND, _SUBTRACT):
-        raise TopicRefused(
+        raise TopicError(
             ErrorCode.INVALID_CONFIG, f"Can't {change.config_operation} to config {change.name}: it is not a list"
         )
     items = [item for item in (current or "").split(",") if item]
@@ -193,15 +193,15 @@ def _apply_list_change(change: Any, current: str | None) -> str:
 
 def _required_value(change: Any) -> str:
     if change.value is None:
-        raise TopicRefused(ErrorCode.INVALID_REQUEST, f"Null value not supported for : {change.name}")
+        raise TopicError(ErrorCode.INVALID_REQUEST, f"Null value not supported for : {change.name}")
     value: str = change.value
     return value
 
 
-def _topic(partitions: Partitions, name: str) -> Topic:
+def _topic(partitions: PartitionManager, name: str) -> Topic:
     topic = partitions.topic(name)
     if topic is None:
-        raise TopicRefused(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"The topic '{name}' does not exist.")
+        raise TopicError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"The topic '{name}' does not exist.")
     return topic
 
 

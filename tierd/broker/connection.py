@@ -13,18 +13,18 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 from tierd.base.session import Session
-from tierd.broker.receiving import Got, Incoming
-from tierd.broker.room import Room
-from tierd.broker.sending import Outgoing, Pumped, ReadFailed, Reply, release
+from tierd.broker.receiving import Receiver, ReceiveResult
+from tierd.broker.room import RequestMemoryPool
+from tierd.broker.sending import ReadFailed, Reply, Sender, SendResult, release
 from tierd.wire.errors import BadFrame
-from tierd.wire.produce_shape import ProduceShapes
+from tierd.wire.produce_shape import ProduceTemplateCache
 
 log = logging.getLogger(__name__)
 
-Answer = Reply | Coroutine[Any, Any, Reply | None] | None
+HandlerResult = Reply | Coroutine[Any, Any, Reply | None] | None
 """A response, a coroutine that produces one, or None for no response (Produce with acks=0)."""
-FRAMES_A_TURN = 64
-RECEIVES_A_TURN = 4
+FRAMES_PER_YIELD = 64
+RECEIVES_PER_YIELD = 4
 
 
 class Sock(Protocol):
@@ -35,7 +35,7 @@ class Sock(Protocol):
     def close(self) -> None: ...
 
 
-class Host(Protocol):
+class ConnectionHost(Protocol):
     """The server as a connection sees it."""
 
     @property
@@ -45,12 +45,12 @@ class Host(Protocol):
         """Threads that read data which is not in the page cache."""
 
     @property
-    def room(self) -> "Room[Connection]": ...
+    def memory_pool(self) -> "RequestMemoryPool[Connection]": ...
 
-    def no_room(self) -> None:
+    def memory_exhausted(self) -> None:
         """A connection is waiting for request memory. Its `resume_reading` is called when the memory is granted."""
 
-    def room_left(self) -> None:
+    def memory_released(self) -> None:
         """Request memory was freed, so waiting connections may continue."""
 
     def bad_request(self, connection: "Connection", error: BadFrame) -> None:
@@ -63,32 +63,32 @@ class Host(Protocol):
 
 
 @dataclass(slots=True)
-class Swept:
+class SweepState:
     """Per-connection state for the server's periodic sweep. Times are monotonic, and None before the first sweep."""
 
-    since_ms: int | None = None
-    moved_bytes: int = 0
+    first_seen_ms: int | None = None
+    transferred_bytes: int = 0
     active_ms: int | None = None
     """The last sweep that saw any activity."""
-    begun_ms: int | None = None
+    window_start_ms: int | None = None
     """Start of the window in which the receive rate of a partial request is measured; None if there is no such
     request."""
-    begun_bytes: int = 0
+    window_start_bytes: int = 0
     """Bytes received at the start of that window."""
     api_key: int | None = None
     """Of the latest request; None before the first request after authentication."""
-    held_to: int = 0
+    quota_flags: int = 0
     """Bit flags of the quotas that applied when the client first sent a request that they cover."""
-    work: object = None
+    request_task: object = None
     """The request task that the last sweep saw."""
-    work_ms: int = 0
+    request_seen_ms: int = 0
     """The first sweep that saw that task."""
 
 
-class Serve(Protocol):
+class FrameHandler(Protocol):
     """Handles a frame, which is valid only during the call; after `hold_frame`, until `release_frame` or the reply."""
 
-    def __call__(self, frame: memoryview, connection: "Connection") -> Answer: ...
+    def __call__(self, frame: memoryview, connection: "Connection") -> HandlerResult: ...
 
 
 class FastPath(Protocol):
@@ -117,20 +117,22 @@ class Connection:
         "_throttled",
         "_writing",
         "_yielded",
-        "admitted",
+        "authenticated",
         "by_password",
-        "fetched",
+        "fetch_fast_path",
         "incoming",
         "open",
         "outgoing",
         "peer",
-        "produced",
+        "produce_shapes",
         "serve",
         "session",
-        "swept",
+        "sweep_state",
     )
 
-    def __init__(self, sock: Sock, peer: str, session: Session, host: Host, serve: Serve, max_frame_bytes: int) -> None:
+    def __init__(
+        self, sock: Sock, peer: str, session: Session, host: ConnectionHost, serve: FrameHandler, max_frame_bytes: int
+    ) -> None:
         """*peer* is the client's address and port, for log lines."""
         self._sock = sock
         self.peer = peer
@@ -143,18 +145,18 @@ class Connection:
         self._yielded = self._close_when_sent = self._frame_held = False
         self._pause_s, self._throttled = 0.0, False
         self.open = True
-        self.admitted = True
+        self.authenticated = True
         """False until SASL authentication succeeds, on listeners that require it."""
         self.by_password = False
         """Whether the client authenticated with a password stored in the registry."""
-        self.produced: ProduceShapes | None = None
+        self.produce_shapes: ProduceTemplateCache | None = None
         """The layouts of this client's earlier Produce requests, for the fast path."""
-        self.fetched: FastPath | None = None
+        self.fetch_fast_path: FastPath | None = None
         """Set if the previous Fetch qualifies for the fast path."""
-        self.swept = Swept()
+        self.sweep_state = SweepState()
 
-    def _sides(self, sock: Any, max_frame_bytes: int) -> "tuple[Incoming[Connection], Outgoing]":
-        return Incoming(sock, max_frame_bytes, self._host.room, self), Outgoing(sock)
+    def _sides(self, sock: Any, max_frame_bytes: int) -> "tuple[Receiver[Connection], Sender]":
+        return Receiver(sock, max_frame_bytes, self._host.memory_pool, self), Sender(sock)
 
     def start(self) -> None:
         self._poll_read(True)
@@ -171,12 +173,12 @@ class Connection:
         return self._task is not None or self._reading_disk
 
     @property
-    def work(self) -> "asyncio.Task[Reply | None] | None":
+    def request_task(self) -> "asyncio.Task[Reply | None] | None":
         """The task that computes the response; None if there is none or the connection is only throttled."""
         return None if self._throttled else self._task
 
     @property
-    def moved_bytes(self) -> int:
+    def transferred_bytes(self) -> int:
         return self.incoming.received_bytes + self.outgoing.sent_bytes
 
     def fileno(self) -> int:
@@ -219,24 +221,24 @@ class Connection:
         """Keep the current frame valid after the handler returns."""
         self._frame_held = True
 
-    def frame_read(self) -> None:
+    def release_frame(self) -> None:
         """End `hold_frame`: the handler no longer needs the frame."""
         self._frame_held = False
         self._update_reservation()
 
     def _update_reservation(self) -> None:
-        if self.open and not self._frame_held and self.incoming.settle():
-            self._host.room_left()
+        if self.open and not self._frame_held and self.incoming.update_reservation():
+            self._host.memory_released()
 
-    def peer_left(self) -> bool:
+    def has_peer_closed(self) -> bool:
         """Detect a disconnect while the socket is not being read."""
-        watched = self._reading and not self._host.room.waits(self)
-        return not watched and self.incoming.peer_left(waits_for_answer=self.waiting)
+        watched = self._reading and not self._host.memory_pool.is_waiting(self)
+        return not watched and self.incoming.has_peer_closed(waits_for_answer=self.waiting)
 
     def trim(self) -> None:
         """Free the receive buffer if it is empty."""
         if not self.busy and self.incoming.trim():
-            self._host.room_left()
+            self._host.memory_released()
 
     def _on_readable(self) -> None:
         if self._task is not None or self._reading_disk or self.outgoing.items:
@@ -244,36 +246,36 @@ class Connection:
             return
         if self._yielded:
             return  # Frames that were already received are still being handled.
-        for _ in range(RECEIVES_A_TURN):
+        for _ in range(RECEIVES_PER_YIELD):
             result = self.incoming.receive()
-            if result is not Got.SOME and result is not Got.FULL:
+            if result is not ReceiveResult.SOME and result is not ReceiveResult.FULL:
                 self._handle_no_data(result)
                 return
             self._advance()
             self._update_reservation()
             # A full buffer means that more data is waiting; read it without returning to the event loop.
-            if result is Got.SOME or self._yielded or not self.open or self.busy:
+            if result is ReceiveResult.SOME or self._yielded or not self.open or self.busy:
                 return
         self._schedule_buffered_read()
 
     def _schedule_buffered_read(self) -> None:
         """Schedule a read of input that is buffered in user space (TLS), for which no socket event will fire."""
-        if self.incoming.hidden:
+        if self.incoming.has_buffered_input:
             self._host.loop.call_soon(self._read_buffered)
 
     def _read_buffered(self) -> None:
         if self.open and self._reading and not self.busy:
             self._on_readable()
 
-    def _handle_no_data(self, result: Got) -> None:
-        if result is Got.END:
+    def _handle_no_data(self, result: ReceiveResult) -> None:
+        if result is ReceiveResult.END:
             self.close()
-        elif result is Got.MUST_SEND:
+        elif result is ReceiveResult.MUST_SEND:
             self._poll_read(False)
             self._poll_write(True)
-        elif result is not Got.NOTHING:
-            self._poll_read(result is Got.REST_WAITED_FOR)
-            self._host.no_room()
+        elif result is not ReceiveResult.NOTHING:
+            self._poll_read(result is ReceiveResult.AWAITING_REST)
+            self._host.memory_exhausted()
 
     def _check_for_eof(self) -> None:
         """Handle readability during a request: close if the peer has disconnected, otherwise stop polling."""
@@ -309,7 +311,7 @@ class Connection:
         ready: list[bytes] = []
         self._yielded = False
         try:
-            for _ in range(FRAMES_A_TURN):
+            for _ in range(FRAMES_PER_YIELD):
                 if self._close_when_sent or self._pause_s:
                     return
                 frame = self.incoming.frames.next_frame()
@@ -343,14 +345,14 @@ class Connection:
             ready.clear()
         if isinstance(answer, (bytes, list)):
             state = self.outgoing.send(answer)
-            return (state is Pumped.DONE and not self._writing) or self._after_send(state)
+            return (state is SendResult.DONE and not self._writing) or self._after_send(state)
         self._task = self._host.loop.create_task(answer)
         self._task.add_done_callback(self._on_request_done)
         return False
 
     def _flush(self, ready: list[bytes]) -> None:
         state = self.outgoing.send(ready[0] if len(ready) == 1 else b"".join(ready))
-        if state is not Pumped.DONE:
+        if state is not SendResult.DONE:
             self._after_send(state)
 
     def _resume_after_yield(self) -> None:
@@ -362,7 +364,7 @@ class Connection:
     def _on_request_done(self, task: "asyncio.Task[Reply | None]") -> None:
         self._task, self._throttled = None, False
         if self._frame_held:
-            self.frame_read()
+            self.release_frame()
         reply = None
         if not task.cancelled():
             error = task.exception()
@@ -422,15 +424,15 @@ class Connection:
             self._poll_read(True)
             self._schedule_buffered_read()
 
-    def _after_send(self, state: Pumped) -> bool:
+    def _after_send(self, state: SendResult) -> bool:
         """Wait for writability or for a disk read, as *state* requires. Return True if everything was sent."""
-        self._poll_write(state is Pumped.FULL)
-        if state is Pumped.COLD:
-            read = self.outgoing.cold()
+        self._poll_write(state is SendResult.FULL)
+        if state is SendResult.COLD:
+            read = self.outgoing.next_cold_read()
             self._reading_disk = True
             future = self._host.loop.run_in_executor(self._host.readers, read.run)
-            future.add_done_callback(lambda done: self._on_disk_read(done, lambda: self.outgoing.warmed(read)))
-        return state is Pumped.DONE
+            future.add_done_callback(lambda done: self._on_disk_read(done, lambda: self.outgoing.mark_resident(read)))
+        return state is SendResult.DONE
 
     def _on_disk_read(self, done: Awaitable[None], accept: Callable[[], None]) -> None:
         assert isinstance(done, asyncio.Future)

@@ -5,7 +5,7 @@ from collections import Counter
 from typing import Any
 
 from tierd.base.errors import DiskFull
-from tierd.broker.topics import TopicRefused, Topics, replicas_problem
+from tierd.broker.topics import TopicError, TopicManager, replica_assignment_error
 from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader
 
@@ -15,7 +15,7 @@ log = logging.getLogger(__name__)
 class CreatePartitions:
     """Adds partitions to a topic. The partition count can never decrease."""
 
-    def __init__(self, topics: Topics, *, node_id: int) -> None:
+    def __init__(self, topics: TopicManager, *, node_id: int) -> None:
         self._topics = topics
         self._node_id = node_id
 
@@ -26,10 +26,10 @@ class CreatePartitions:
             code, message = ErrorCode.NONE, None
             try:
                 if name_counts[requested.name] > 1:
-                    raise TopicRefused(ErrorCode.INVALID_REQUEST, f"Duplicate topic name: {requested.name}")
+                    raise TopicError(ErrorCode.INVALID_REQUEST, f"Duplicate topic name: {requested.name}")
                 self._check_assignments(requested)
-                await self._topics.grow(requested.name, requested.count, check_only=request.validate_only)
-            except TopicRefused as error:
+                await self._topics.add_partitions(requested.name, requested.count, check_only=request.validate_only)
+            except TopicError as error:
                 code, message = error.code, error.message
             except (DiskFull, OSError) as error:
                 log.error("cannot create partitions", extra={"topic": requested.name, "why": str(error)})
@@ -39,5 +39,5 @@ class CreatePartitions:
 
     def _check_assignments(self, requested: Any) -> None:
         replicas = [row.broker_ids for row in requested.assignments or ()]
-        if (reason := replicas_problem(-1, replicas, self._node_id)) is not None:
-            raise TopicRefused(ErrorCode.INVALID_REPLICA_ASSIGNMENT, reason)
+        if (reason := replica_assignment_error(-1, replicas, self._node_id)) is not None:
+            raise TopicError(ErrorCode.INVALID_REPLICA_ASSIGNMENT, reason)

@@ -5,11 +5,11 @@ from collections.abc import Iterator
 from typing_extensions import Buffer
 
 from tierd.base.errors import CorruptFile, TierdError
-from tierd.storage.batch import BatchHeader, check_crc, walk
+from tierd.storage.batch import BatchHeader, check_crc, iter_batches
 from tierd.storage.records import Record, iter_records
 
 
-class DamagedRecords(CorruptFile):
+class CorruptRecords(CorruptFile):
     """A batch in an internal topic has a wrong CRC or cannot be parsed.
 
     This stops the whole partition: the batch may contain any key, and skipping it would revive an older record of that
@@ -23,20 +23,20 @@ class DamagedRecords(CorruptFile):
         self.offset = offset
 
 
-def sound_records(chunk: Buffer, where: str) -> Iterator[tuple[BatchHeader, Record]]:
+def iter_checked_records(chunk: Buffer, where: str) -> Iterator[tuple[BatchHeader, Record]]:
     """Yield each record with its batch header. Raise CorruptRecords on reaching a corrupt batch."""
     view = memoryview(chunk)
     offset = 0
     try:
-        for position, header in walk(view, where):
+        for position, header in iter_batches(view, where):
             offset = header.base_offset
             batch = view[position : position + header.size_bytes]
             if not check_crc(batch, 0, header.size_bytes):
-                raise DamagedRecords(where, offset, "the CRC of the batch does not match")
+                raise CorruptRecords(where, offset, "the CRC of the batch does not match")
             for record in iter_records(batch, header, where):
                 yield header, record
             offset = header.next_offset
-    except DamagedRecords:
+    except CorruptRecords:
         raise
     except CorruptFile as error:
-        raise DamagedRecords(where, offset, error.reason) from error
+        raise CorruptRecords(where, offset, error.reason) from error

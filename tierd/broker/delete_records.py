@@ -11,7 +11,7 @@ from typing import Any
 
 from tierd.base.errors import TierdError
 from tierd.broker.partition import Partition
-from tierd.broker.partitions import Partitions
+from tierd.broker.partitions import PartitionManager
 from tierd.broker.ports import RemoteTier
 from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader
@@ -25,7 +25,7 @@ _RETRY_DELAY_S = 5.0
 class DeleteRecords:
     """`close` cancels the head updates that are still pending."""
 
-    def __init__(self, partitions: Partitions, tier: RemoteTier | None) -> None:
+    def __init__(self, partitions: PartitionManager, tier: RemoteTier | None) -> None:
         self._partitions = partitions
         self._tier = tier
         self._publishing: dict[Partition, asyncio.Task[None]] = {}
@@ -72,7 +72,7 @@ class DeleteRecords:
         """Move the log start offsets durably. Return the error code of each partition that failed."""
         errors = {}
         moving = {partition: target for partition, target in targets.items() if target > partition.log.log_start}
-        failed = await self._partitions.starts.move(moving) if moving else {}
+        failed = await self._partitions.log_starts.move(moving) if moving else {}
         for partition in targets:
             if partition.deleted:
                 errors[partition] = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
@@ -81,7 +81,7 @@ class DeleteRecords:
                 log.error("cannot move the log start offset", extra={"partition": str(partition), "why": reason})
                 errors[partition] = ErrorCode.KAFKA_STORAGE_ERROR
             else:
-                partition.tell(self._tier)
+                partition.notify_tierer(self._tier)
         return errors
 
     async def _publish(self, moved: list[Partition], timeout_s: float) -> None:

@@ -4,11 +4,11 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 
-A_READ = 16
+DESCRIPTORS_PER_READ = 16
 """The most that one remote read returns (`ReaderOptions.spans`). Reserved while the read is in flight."""
 
 
-class DescriptorRoom:
+class DescriptorBudget:
     """Limits the file descriptors that remote reads hold for clients. Event loop thread only."""
 
     def __init__(self, limit: int, reclaim: Callable[[], bool]) -> None:
@@ -19,10 +19,10 @@ class DescriptorRoom:
         self.used = 0
 
     @property
-    def short(self) -> bool:
+    def has_waiters(self) -> bool:
         return bool(self._waiting)
 
-    async def take(self) -> None:
+    async def acquire(self) -> None:
         """Wait for and reserve DESCRIPTORS_PER_READ. One read is always admitted, however low the limit."""
         while not self._has_capacity():
             if self._reclaim():
@@ -34,17 +34,17 @@ class DescriptorRoom:
             except asyncio.CancelledError:
                 self._wake()  # Pass on a wakeup that this waiter may have consumed.
                 raise
-        self.used += A_READ
+        self.used += DESCRIPTORS_PER_READ
 
-    def give(self, number: int) -> None:
+    def release(self, number: int) -> None:
         self.used -= number
         self._wake()
 
     def _has_capacity(self) -> bool:
-        return self.used == 0 or self.used + A_READ <= self._limit
+        return self.used == 0 or self.used + DESCRIPTORS_PER_READ <= self._limit
 
     def _wake(self) -> None:
-        free = max((self._limit - self.used) // A_READ, int(self.used == 0))
+        free = max((self._limit - self.used) // DESCRIPTORS_PER_READ, int(self.used == 0))
         while free and self._waiting:
             waiter = self._waiting.popleft()
             if not waiter.done():

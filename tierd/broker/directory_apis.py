@@ -5,11 +5,11 @@ from pathlib import Path
 from typing import Any
 
 from tierd.base.errors import DiskFull
-from tierd.broker.homes import Home
-from tierd.broker.moves import Moves
+from tierd.broker.homes import DataDir
+from tierd.broker.moves import LogDirMover
 from tierd.broker.partition import Partition
-from tierd.broker.partitions import Partitions
-from tierd.broker.turns import in_turns
+from tierd.broker.partitions import PartitionManager
+from tierd.broker.turns import iter_yielding
 from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader
 
@@ -20,18 +20,18 @@ _MOVES_PER_YIELD = 16
 class DescribeLogDirs:
     """Lists the partitions of each data directory. Sizes are local, or local plus remote if *with_remote* is set."""
 
-    def __init__(self, partitions: Partitions, moves: Moves, *, with_remote: bool) -> None:
+    def __init__(self, partitions: PartitionManager, moves: LogDirMover, *, with_remote: bool) -> None:
         self._partitions = partitions
         self._moves = moves
         self._with_remote = with_remote
 
     async def __call__(self, header: RequestHeader, request: Any) -> Row:
         wanted = None if request.topics is None else {row.topic: set(row.partitions) for row in request.topics}
-        rows: dict[Home, dict[str, list[Row]]] = {data_dir: {} for data_dir in self._partitions.homes}
+        rows: dict[DataDir, dict[str, list[Row]]] = {data_dir: {} for data_dir in self._partitions.data_dirs}
         for partition in (*self._partitions, *self._partitions.read_only):
             topic, number = partition.name.topic, partition.name.partition
             if wanted is None or number in wanted.get(topic, ()):
-                data_dir = self._partitions.homes.of(partition.log)
+                data_dir = self._partitions.data_dirs.of(partition.log)
                 rows[data_dir].setdefault(topic, []).append(
                     _row(partition, self._size_bytes(partition), 0, future=False)
                 )
@@ -42,8 +42,8 @@ class DescribeLogDirs:
         remote = partition.remote if self._with_remote else None
         return partition.log.size_bytes + (0 if remote is None else remote.size_bytes)
 
-    def _add_future(self, rows: dict[Home, dict[str, list[Row]]], partition: Partition) -> None:
-        move = self._moves.of(partition.id)
+    def _add_future(self, rows: dict[DataDir, dict[str, list[Row]]], partition: Partition) -> None:
+        move = self._moves.get(partition.id)
         if move is not None:
             local_log = partition.log
             remaining = 1 - move.copied_bytes / local_log.size_bytes if local_log.size_bytes else 0.0
@@ -61,7 +61,7 @@ def _row(partition: Partition, size_bytes: int, lag: int, *, future: bool) -> Ro
     }
 
 
-def _directory(data_dir: Home, topics: Mapping[str, list[Row]]) -> Row:
+def _directory(data_dir: DataDir, topics: Mapping[str, list[Row]]) -> Row:
     space = data_dir.space()
     if space is None:
         return {
@@ -81,7 +81,7 @@ def _space(total_bytes: int, usable_bytes: int) -> Row:
 class AlterReplicaLogDirs:
     """Starts moves between data directories, and responds without waiting for them."""
 
-    def __init__(self, partitions: Partitions, moves: Moves) -> None:
+    def __init__(self, partitions: PartitionManager, moves: LogDirMover) -> None:
         self._partitions = partitions
         self._moves = moves
 
@@ -90,18 +90,18 @@ class AlterReplicaLogDirs:
         requested = [
             (entry.path, topic.name, n) for entry in request.dirs for topic in entry.topics for n in topic.partitions
         ]
-        async for path, topic, number in in_turns(requested, _MOVES_PER_YIELD):
+        async for path, topic, number in iter_yielding(requested, _MOVES_PER_YIELD):
             row = {"partition_index": number, "error_code": await self._begin(path, topic, number)}
             results.setdefault(topic, []).append(row)
         return {"results": [{"topic_name": topic, "partitions": rows} for topic, rows in results.items()]}
 
     async def _begin(self, path: str, topic: str, number: int) -> ErrorCode:
-        target = self._partitions.homes.at(Path(path))
+        target = self._partitions.data_dirs.at(Path(path))
         if target is None:
             return ErrorCode.LOG_DIR_NOT_FOUND
         partition = self._partitions.get(topic, number)
         if partition is None:
-            return self._partitions.missing(topic, number)
+            return self._partitions.missing_error(topic, number)
         if partition.log.read_only is not None:
             return ErrorCode.POLICY_VIOLATION
         if not target.online:
@@ -116,7 +116,7 @@ class AlterReplicaLogDirs:
 class AlterPartitionReassignments:
     """There is only one node, so an assignment to it changes nothing and any other is rejected."""
 
-    def __init__(self, partitions: Partitions, node_id: int) -> None:
+    def __init__(self, partitions: PartitionManager, node_id: int) -> None:
         self._partitions = partitions
         self._node_id = node_id
 

@@ -11,21 +11,21 @@ from typing import Any
 from kio.static.protocol import RequestPayload, ResponsePayload
 
 from tierd.broker.api_versions import api_versions
-from tierd.broker.connection import Answer, Connection
+from tierd.broker.connection import Connection, HandlerResult
 from tierd.broker.counters import Counters
-from tierd.broker.fetch import Fetch
+from tierd.broker.fetch import FetchHandler
 from tierd.broker.handler_types import ControlHandler
-from tierd.broker.listings import LONG_ROWS, Listings
-from tierd.broker.produce import Produce
+from tierd.broker.listings import LARGE_RESPONSE_ROWS, LargeResponseLimiter
+from tierd.broker.produce import ProduceHandler
 from tierd.broker.sending import Reply
 from tierd.wire.api import ApiKey, is_served
 from tierd.wire.control import decode_control, encode_control, make_response
 from tierd.wire.errors import BadFrame, ErrorCode
 from tierd.wire.fetch import FetchRequest, decode_fetch
 from tierd.wire.header import RequestHeader, parse_request_header
-from tierd.wire.produce_shape import ProduceShapes
+from tierd.wire.produce_shape import ProduceTemplateCache
 
-LONG_BYTES = 16 * 1024
+LARGE_REQUEST_BYTES = 16 * 1024
 """Larger requests are decoded in a thread."""
 _MAX_CONCURRENT_LARGE = 2
 _BLOCKING_APIS = frozenset({int(ApiKey.JOIN_GROUP), int(ApiKey.SYNC_GROUP), int(ApiKey.FETCH)})
@@ -35,16 +35,16 @@ _BLOCKING_APIS = frozenset({int(ApiKey.JOIN_GROUP), int(ApiKey.SYNC_GROUP), int(
 _PRODUCE, _FETCH, _API_VERSIONS = int(ApiKey.PRODUCE), int(ApiKey.FETCH), int(ApiKey.API_VERSIONS)
 
 
-class Dispatch:
+class RequestDispatcher:
     """Implements `FrameHandler` for all APIs."""
 
     def __init__(
         self,
-        produce: Produce,
-        fetch: Fetch,
+        produce: ProduceHandler,
+        fetch: FetchHandler,
         control: Mapping[ApiKey, ControlHandler],
         counters: Counters,
-        listings: Listings,
+        listings: LargeResponseLimiter,
     ) -> None:
         self._produce = produce
         self._fetch = fetch
@@ -54,7 +54,7 @@ class Dispatch:
         self._decode_slots = asyncio.Semaphore(_MAX_CONCURRENT_LARGE)
         self._encode_slots = asyncio.Semaphore(_MAX_CONCURRENT_LARGE)
 
-    def __call__(self, frame: memoryview, connection: Connection) -> Answer:
+    def __call__(self, frame: memoryview, connection: Connection) -> HandlerResult:
         response = self._try_fast_path(frame, connection)
         if response is not None:
             return response
@@ -63,13 +63,13 @@ class Dispatch:
         self._counters.requests[key] += 1
         if not is_served(key, header.version):
             return self._handle_unsupported(header)
-        connection.swept.api_key = key
+        connection.sweep_state.api_key = key
         if key == _PRODUCE:
-            shapes = connection.produced
+            shapes = connection.produce_shapes
             if shapes is None:
-                shapes = connection.produced = ProduceShapes()
+                shapes = connection.produce_shapes = ProduceTemplateCache()
             return self._produce(header, frame, position, shapes, connection.hold_frame)
-        if len(frame) > LONG_BYTES:
+        if len(frame) > LARGE_REQUEST_BYTES:
             connection.hold_frame()
             return self._handle_large(header, frame, position, connection)
         if key == _FETCH:
@@ -79,21 +79,24 @@ class Dispatch:
             return _encode(header, api_versions(header.version))
         return self._handle(header, request)
 
-    def _try_fast_path(self, frame: memoryview, connection: Connection) -> Answer:
+    def _try_fast_path(self, frame: memoryview, connection: Connection) -> HandlerResult:
         """Serve a request that has the shape of an earlier one on its connection; None if it needs the normal path."""
-        fetched, produced = connection.fetched, connection.produced
+        fetched, produced = connection.fetch_fast_path, connection.produce_shapes
         if fetched is not None and (reply := fetched.answer(frame, connection.session)) is not None:
             self._counters.requests[_FETCH] += 1
             return reply
-        if produced is not None and (response := self._produce.again(frame, produced, connection.session)) is not None:
+        if (
+            produced is not None
+            and (response := self._produce.try_fast_path(frame, produced, connection.session)) is not None
+        ):
             self._counters.requests[_PRODUCE] += 1
             if type(response) is not bytes:
-                connection.swept.api_key = _PRODUCE
+                connection.sweep_state.api_key = _PRODUCE
             return response
         return None
 
     async def _handle(self, header: RequestHeader, request: RequestPayload) -> Reply:
-        semaphore = self._limiter.turn(header, request)
+        semaphore = self._limiter.semaphore_for(header, request)
         if semaphore is None:
             return await self._call_handler(header, request)
         async with semaphore:
@@ -113,14 +116,14 @@ class Dispatch:
     ) -> Reply | None:
         async with self._decode_slots:
             request: Any = await asyncio.to_thread(_decode, header, frame, position)
-            connection.frame_read()
+            connection.release_frame()
             if header.api_key == _FETCH:
-                await self._fetch.room.free(request.rows)
+                await self._fetch.limiter.wait_for_capacity(request.rows)
             elif header.api_key not in _BLOCKING_APIS:
                 return await self._handle(header, request)
         if header.api_key != _FETCH:
             return await self._handle(header, request)
-        response = self._fetch.answer(header, request)
+        response = self._fetch.handle(header, request)
         return await response if asyncio.iscoroutine(response) else response
 
     def _handle_unsupported(self, header: RequestHeader) -> Reply:
@@ -144,7 +147,7 @@ def _is_large(response: Mapping[str, object] | ResponsePayload) -> bool:
         return False
     rows = [row for value in response.values() if isinstance(value, (list, tuple)) for row in value]
     nested = [value for row in rows if isinstance(row, Mapping) for value in row.values()]
-    return len(rows) + sum(len(value) for value in nested if isinstance(value, (list, tuple))) > LONG_ROWS
+    return len(rows) + sum(len(value) for value in nested if isinstance(value, (list, tuple))) > LARGE_RESPONSE_ROWS
 
 
 def _encode(header: RequestHeader, response: Mapping[str, object] | ResponsePayload) -> bytes:

@@ -8,8 +8,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from tierd.base.errors import StartRefused
-from tierd.broker.sasl.mechanisms import SaslSide
-from tierd.broker.tls.contexts import TlsSide
+from tierd.broker.sasl.mechanisms import SaslListenerConfig
+from tierd.broker.tls.contexts import TlsListenerConfig
 
 log = logging.getLogger(__name__)
 
@@ -21,27 +21,27 @@ _OUT_OF_DESCRIPTORS = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 
 
 @dataclass(frozen=True, slots=True)
-class Entrance:
+class ListenerSecurity:
     """The name of a listener and its TLS and SASL configuration."""
 
     name: str
-    tls: TlsSide | None = None
-    sasl: SaslSide | None = None
+    tls: TlsListenerConfig | None = None
+    sasl: SaslListenerConfig | None = None
 
 
-PLAIN = Entrance("PLAINTEXT")
+PLAIN = ListenerSecurity("PLAINTEXT")
 
-Advertised = Callable[[str], tuple[str, int]]
+AdvertisedAddress = Callable[[str], tuple[str, int]]
 """Returns the advertised host and port for a listener name."""
 
-Welcome = Callable[[socket.socket, str, int, Entrance], None]
+AcceptCallback = Callable[[socket.socket, str, int, ListenerSecurity], None]
 """Takes an accepted socket, the peer's address and port, and the listener."""
 
 
-class Door:
+class Acceptor:
     """One listening socket. Event loop thread only."""
 
-    def __init__(self, security: Entrance, on_accept: Welcome) -> None:
+    def __init__(self, security: ListenerSecurity, on_accept: AcceptCallback) -> None:
         self._security = security
         self._on_accept = on_accept
         self._loop = asyncio.get_running_loop()

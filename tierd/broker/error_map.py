@@ -12,7 +12,7 @@ from tierd.storage.errors import (
     ProducerFenced,
     ReadFailed,
     ReadOnly,
-    Repairing,
+    RepairInProgress,
     StorageFailed,
     TransactionRefused,
 )
@@ -32,7 +32,7 @@ _CODES: dict[type[Exception], ErrorCode] = {
     CoordinatorFenced: ErrorCode.TRANSACTION_COORDINATOR_FENCED,
     DiskFull: ErrorCode.KAFKA_STORAGE_ERROR,
     WorkerGone: ErrorCode.KAFKA_STORAGE_ERROR,
-    Repairing: ErrorCode.KAFKA_STORAGE_ERROR,
+    RepairInProgress: ErrorCode.KAFKA_STORAGE_ERROR,
     StorageFailed: ErrorCode.KAFKA_STORAGE_ERROR,
     ReadFailed: ErrorCode.KAFKA_STORAGE_ERROR,
     CorruptFile: ErrorCode.KAFKA_STORAGE_ERROR,
@@ -43,17 +43,17 @@ _LOG_START_UNKNOWN = (CorruptBatch, BatchTooLarge, DiskFull, StorageFailed, Corr
 _MAX_ERRORS_SHOWN = 3
 
 
-def code_of(error: TierdError | OSError) -> ErrorCode:
+def error_code_for(error: TierdError | OSError) -> ErrorCode:
     """Return the code of the error's class or of its nearest base class."""
     return next((_CODES[kind] for kind in type(error).__mro__ if kind in _CODES), ErrorCode.UNKNOWN_SERVER_ERROR)
 
 
-def refused(partition: int, error: TierdError, log_start: int) -> PartitionProduced:
+def produce_error_row(partition: int, error: TierdError, log_start: int) -> PartitionProduced:
     """Return the Produce response entry for a partition whose append failed."""
     errors = [RecordError(bad.batch_index, bad.message) for bad in getattr(error, "record_errors", ())]
     return PartitionProduced(
         partition,
-        code_of(error),
+        error_code_for(error),
         log_start=None if isinstance(error, _LOG_START_UNKNOWN) else log_start,
         record_errors=errors,
         message=_summary(errors) if errors and isinstance(error, InvalidRecord) else str(error),

@@ -3,33 +3,33 @@
 import asyncio
 from typing import NamedTuple
 
-from tierd.broker.connection import Answer, Connection
+from tierd.broker.connection import Connection, HandlerResult
 from tierd.broker.counters import Counters
-from tierd.broker.fetch_again import FetchAgain
-from tierd.broker.fetch_pass import ROWS_A_TURN, FetchPass, Round
-from tierd.broker.fetch_room import FetchRoom
-from tierd.broker.fetch_sessions import Asked, FetchSessions
+from tierd.broker.fetch_again import FetchFastPath
+from tierd.broker.fetch_pass import PARTITIONS_PER_YIELD, PartitionReader, ReadPass
+from tierd.broker.fetch_room import LargeFetchLimiter
+from tierd.broker.fetch_sessions import FetchContext, FetchSessionCache
 from tierd.broker.operations import Operation
-from tierd.broker.partitions import Partitions
-from tierd.broker.remote_reads import RemoteReads
-from tierd.broker.security.asking import Asking
+from tierd.broker.partitions import PartitionManager
+from tierd.broker.remote_reads import RemoteReadManager
+from tierd.broker.security.asking import RequestAuth
 from tierd.broker.security.authorizer import Authorizer
 from tierd.broker.sending import Reply
-from tierd.broker.turns import until
+from tierd.broker.turns import wait_until
 from tierd.storage.view import LogSlice
 from tierd.wire.errors import ErrorCode
 from tierd.wire.fetch import FetchRequest, PartitionFetched, decode_fetch, encode_fetch_response
-from tierd.wire.fetch_shape import learn
+from tierd.wire.fetch_shape import create_fetch_template
 from tierd.wire.header import RequestHeader
 from tierd.wire.primitives import TopicKey
 
 REMOTE_WAIT_MS = 500
 """Minimum wait for a remote read, even if the client's max wait is shorter (Kafka's default)."""
-REMOTE_BESIDE_LOCAL_MS = 50
+REMOTE_WAIT_WITH_DATA_MS = 50
 """Maximum wait for a remote read when enough local data is ready to send."""
 
 
-class Given(NamedTuple):
+class FetchResult(NamedTuple):
     """The contents of a Fetch response, without the records."""
 
     topics: list[tuple[TopicKey, list[PartitionFetched]]]
@@ -37,35 +37,37 @@ class Given(NamedTuple):
     error: ErrorCode = ErrorCode.NONE
 
 
-class Fetch:
+class FetchHandler:
     """Event loop thread only."""
 
     def __init__(
         self,
-        partitions: Partitions,
-        reads: RemoteReads | None,
+        partitions: PartitionManager,
+        reads: RemoteReadManager | None,
         counters: Counters,
         authorizer: Authorizer | None,
-        sessions: FetchSessions,
+        sessions: FetchSessionCache,
     ) -> None:
         self._authorizer = authorizer
         self._partitions = partitions
         self._reads = reads
         self._counters = counters
         self._sessions = sessions
-        self._reader = FetchPass(partitions, reads, counters)
-        self.room = FetchRoom()
+        self._reader = PartitionReader(partitions, reads, counters)
+        self.limiter = LargeFetchLimiter()
         self._stopping = False
 
-    def __call__(self, header: RequestHeader, frame: memoryview, position: int, connection: Connection) -> Answer:
+    def __call__(
+        self, header: RequestHeader, frame: memoryview, position: int, connection: Connection
+    ) -> HandlerResult:
         request = decode_fetch(frame, position, header.version)
-        connection.fetched = self._fast_path_for(header, frame, position, request)
-        return self.answer(header, request)
+        connection.fetch_fast_path = self._fast_path_for(header, frame, position, request)
+        return self.handle(header, request)
 
     def _fast_path_for(
         self, header: RequestHeader, frame: memoryview, position: int, request: FetchRequest
-    ) -> FetchAgain | None:
-        shape = learn(frame, header, position, request)
+    ) -> FetchFastPath | None:
+        shape = create_fetch_template(frame, header, position, request)
         if shape is None:
             return None
         name = self._partitions.topic_name(shape.topic)
@@ -73,34 +75,34 @@ class Fetch:
         return (
             None
             if partition is None
-            else FetchAgain(shape, partition, self._sessions, self._counters, self._authorizer)
+            else FetchFastPath(shape, partition, self._sessions, self._counters, self._authorizer)
         )
 
-    def answer(self, header: RequestHeader, request: FetchRequest) -> Answer:
+    def handle(self, header: RequestHeader, request: FetchRequest) -> HandlerResult:
         context = self._sessions.open(header.version, request)
         if context.error:
             return encode_fetch_response(header.correlation_id, header.version, [], error=context.error)[0]
         if self._authorizer is not None:
-            context = self._authorize(context, self._authorizer.asking(header))
-        if context.request.rows > ROWS_A_TURN:
+            context = self._authorize(context, self._authorizer.for_request(header))
+        if context.request.rows > PARTITIONS_PER_YIELD:
             return self._handle_async(header, context)
-        read_pass = self._reader.once(context)
+        read_pass = self._reader.read_all(context)
         if not read_pass.remote and (self._is_complete(read_pass, context) or request.max_wait_ms <= 0):
             return self._reply(header, context, read_pass)
         # A task that is cancelled before it starts cannot release slices, so release them here and let it read again.
         read_pass.release()
         return self._handle_async(header, context)
 
-    def _authorize(self, context: Asked, asking: Asking) -> Asked:
+    def _authorize(self, context: FetchContext, asking: RequestAuth) -> FetchContext:
         """Attach the read ACL check. A replica id gives session priority only with the CLUSTER_ACTION permission."""
         request = context.request
         if (
-            context.makes
+            context.creates_session
             and request.replica_id is not None
             and not asking.cluster(Operation.CLUSTER_ACTION, quiet=True)
         ):
             request = request._replace(replica_id=None)
-        return context._replace(request=request, may_read=asking.reads)
+        return context._replace(request=request, may_read=asking.may_read)
 
     def stop(self) -> None:
         """Make waiting and future fetches respond immediately with the data that is available."""
@@ -108,23 +110,23 @@ class Fetch:
         for partition in (*self._partitions, *self._partitions.read_only):
             partition.wake()
 
-    def _is_complete(self, read_pass: Round, context: Asked) -> bool:
+    def _is_complete(self, read_pass: ReadPass, context: FetchContext) -> bool:
         request = context.request
-        return read_pass.failed or read_pass.got_bytes >= request.min_bytes or self._stopping or not request.topics
+        return read_pass.failed or read_pass.read_bytes >= request.min_bytes or self._stopping or not request.topics
 
-    async def _handle_async(self, header: RequestHeader, context: Asked) -> Reply:
+    async def _handle_async(self, header: RequestHeader, context: FetchContext) -> Reply:
         rows = context.request.rows
-        if rows <= ROWS_A_TURN:
+        if rows <= PARTITIONS_PER_YIELD:
             return await self._wait_and_reply(header, context)
-        await self.room.enter(rows)
+        await self.limiter.acquire(rows)
         try:
             return await self._wait_and_reply(header, context)
         finally:
-            self.room.leave(rows)
+            self.limiter.release(rows)
 
-    async def _wait_and_reply(self, header: RequestHeader, context: Asked) -> Reply:
+    async def _wait_and_reply(self, header: RequestHeader, context: FetchContext) -> Reply:
         started_s, request = asyncio.get_running_loop().time(), context.request
-        read_pass = await self._reader.in_turns(context)
+        read_pass = await self._reader.read_all_yielding(context)
         if read_pass.remote:
             try:
                 await self._read_remote(context, read_pass, started_s)
@@ -134,7 +136,7 @@ class Fetch:
         elif request.max_wait_ms > 0 and not self._is_complete(read_pass, context):
             read_pass = await self._poll(context, read_pass, started_s + request.max_wait_ms / 1000)
         result = self._build_result(header, context, read_pass)
-        if sum([len(rows) for _, rows in result.topics]) <= ROWS_A_TURN:
+        if sum([len(rows) for _, rows in result.topics]) <= PARTITIONS_PER_YIELD:
             return self._with_records(_encode(header, result), read_pass)
         try:
             chunks = await asyncio.to_thread(_encode, header, result)
@@ -143,15 +145,15 @@ class Fetch:
             raise
         return self._with_records(chunks, read_pass)
 
-    async def _poll(self, context: Asked, read_pass: Round, deadline: float) -> Round:
+    async def _poll(self, context: FetchContext, read_pass: ReadPass, deadline: float) -> ReadPass:
         """Read again on each wakeup until there is enough data or the deadline passes. Holds no slices while
         waiting."""
         event = asyncio.Event()
-        if context.request.rows > ROWS_A_TURN:
+        if context.request.rows > PARTITIONS_PER_YIELD:
             event.set()  # Something may have been appended during the long pass.
-        watched = self._reader.watched(context)
+        watched = self._reader.existing_partitions(context)
         for partition in watched:
-            partition.wait(event.set)
+            partition.add_waiter(event.set)
         expired = False
 
         def expire() -> None:
@@ -160,74 +162,74 @@ class Fetch:
             event.set()
 
         timer = asyncio.get_running_loop().call_at(deadline, expire)
-        if context.request.rows > ROWS_A_TURN:
-            self.room.idle(expire)
+        if context.request.rows > PARTITIONS_PER_YIELD:
+            self.limiter.mark_idle(expire)
         try:
             while not (expired or read_pass.remote or self._is_complete(read_pass, context)):
                 read_pass.release()
                 await event.wait()
                 event.clear()  # An append during a long pass sets the event again.
-                read_pass = await self._reader.in_turns(context)
+                read_pass = await self._reader.read_all_yielding(context)
             return read_pass
         finally:
             timer.cancel()
-            self.room.busy(expire)
+            self.limiter.mark_busy(expire)
             for partition in watched:
-                partition.forget(event.set)
+                partition.remove_waiter(event.set)
 
-    async def _read_remote(self, context: Asked, read_pass: Round, started_s: float) -> None:
+    async def _read_remote(self, context: FetchContext, read_pass: ReadPass, started_s: float) -> None:
         """Run the planned remote reads concurrently. A late read leaves its partition empty and fills the cache."""
         assert self._reads is not None
         request = context.request
         wait_ms = max(request.max_wait_ms, REMOTE_WAIT_MS)
-        if read_pass.got_bytes >= request.min_bytes and read_pass.got_bytes > 0:
-            wait_ms = min(wait_ms, REMOTE_BESIDE_LOCAL_MS)
+        if read_pass.read_bytes >= request.min_bytes and read_pass.read_bytes > 0:
+            wait_ms = min(wait_ms, REMOTE_WAIT_WITH_DATA_MS)
         tasks = [(slot, want, self._reads.begin(want)) for *slot, want in read_pass.remote]
         deadline = started_s + wait_ms / 1000
         try:
-            await until(deadline, [task for _, _, task in tasks])
+            await wait_until(deadline, [task for _, _, task in tasks])
         except asyncio.CancelledError:
             for _, want, task in tasks:
-                self._reads.leave(want, task)
+                self._reads.detach(want, task)
             raise
         committed = request.isolation == 1
         unavailable = False
         for (topic, index), want, task in tasks:
-            read_pass.left_bytes += want.max_bytes
+            read_pass.remaining_bytes += want.max_bytes
             if not task.done():
-                self._reads.leave(want, task)
+                self._reads.detach(want, task)
                 continue
             wanted = request.topics[topic][1][index]
-            row = self._reader.landed(read_pass, (topic, index), want, wanted, committed, task)
+            row = self._reader.complete_remote_read(read_pass, (topic, index), want, wanted, committed, task)
             unavailable = unavailable or row is None
             if row is not None:
                 read_pass.rows[topic][index] = row
         if unavailable and not self._is_complete(read_pass, context):
             # The read failed immediately. Delay the empty response, or the client would retry in a tight loop.
-            await until(started_s + request.max_wait_ms / 1000, [])
+            await wait_until(started_s + request.max_wait_ms / 1000, [])
 
-    def _reply(self, header: RequestHeader, context: Asked, read_pass: Round) -> Reply:
+    def _reply(self, header: RequestHeader, context: FetchContext, read_pass: ReadPass) -> Reply:
         return self._with_records(_encode(header, self._build_result(header, context, read_pass)), read_pass)
 
-    def _build_result(self, header: RequestHeader, context: Asked, read_pass: Round) -> Given:
+    def _build_result(self, header: RequestHeader, context: FetchContext, read_pass: ReadPass) -> FetchResult:
         """Build the result and update the fetch session. An incremental response lists only changed partitions."""
         request, session = context.request, context.session
         topics = [(topic, rows) for (topic, _), rows in zip(request.topics, read_pass.rows, strict=True)]
         if session is None:
-            if not context.makes:
-                return Given(topics)
+            if not context.creates_session:
+                return FetchResult(topics)
             responses = {(topic, row.partition): row for topic, rows in topics for row in rows}
-            return Given(topics, self._sessions.make(header.version, request, responses))
+            return FetchResult(topics, self._sessions.create(header.version, request, responses))
         if session.epoch != context.epoch:
             read_pass.release()
-            return Given([], session.id, ErrorCode.INVALID_FETCH_SESSION_EPOCH)
-        changed = [(topic, [row for row in rows if session.note(topic, row)]) for topic, rows in topics]
-        return Given([(topic, rows) for topic, rows in changed if rows], session.id)
+            return FetchResult([], session.id, ErrorCode.INVALID_FETCH_SESSION_EPOCH)
+        changed = [(topic, [row for row in rows if session.update_sent(topic, row)]) for topic, rows in topics]
+        return FetchResult([(topic, rows) for topic, rows in changed if rows], session.id)
 
-    def _with_records(self, chunks: list[bytes], read_pass: Round) -> Reply:
+    def _with_records(self, chunks: list[bytes], read_pass: ReadPass) -> Reply:
         if not read_pass.slices:
             return chunks[0]
-        self._counters.fetched_bytes += read_pass.got_bytes
+        self._counters.fetched_bytes += read_pass.read_bytes
         reply: list[bytes | LogSlice] = []
         for chunk, slot in zip(chunks, sorted(read_pass.slices), strict=False):
             reply.append(chunk)
@@ -236,7 +238,7 @@ class Fetch:
         return reply
 
 
-def _encode(header: RequestHeader, result: Given) -> list[bytes]:
+def _encode(header: RequestHeader, result: FetchResult) -> list[bytes]:
     return encode_fetch_response(
         header.correlation_id, header.version, result.topics, error=result.error, session_id=result.session_id
     )

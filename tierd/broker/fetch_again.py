@@ -6,19 +6,19 @@ Every other case (no data, remote data, an error) falls back to the normal handl
 from tierd.base.errors import TierdError
 from tierd.base.session import Session
 from tierd.broker.counters import Counters
-from tierd.broker.fetch_sessions import FetchSessions
+from tierd.broker.fetch_sessions import FetchSessionCache
 from tierd.broker.partition import Partition
 from tierd.broker.security.authorizer import Authorizer
 from tierd.broker.sending import Reply
 from tierd.storage.log import Log
 from tierd.storage.view import LogSlice
 from tierd.wire.fetch import FetchPartition
-from tierd.wire.fetch_shape import TAIL, FetchShape
+from tierd.wire.fetch_shape import TAIL, FetchTemplate
 
 _NO_SESSION = -1  # The session epoch of a sessionless request.
 
 
-class FetchAgain:
+class FetchFastPath:
     """Holds the request shape and the partition of one connection's repeated Fetch. Event loop thread only."""
 
     __slots__ = (
@@ -36,9 +36,9 @@ class FetchAgain:
 
     def __init__(
         self,
-        shape: FetchShape,
+        shape: FetchTemplate,
         partition: Partition,
-        sessions: FetchSessions,
+        sessions: FetchSessionCache,
         counters: Counters,
         authorizer: Authorizer | None,
     ) -> None:
@@ -63,7 +63,7 @@ class FetchAgain:
         fetch_session = None
         _, session_id, session_epoch, offset = matched
         if session_id or session_epoch != _NO_SESSION:
-            fetch_session = self._sessions.alone(session_id, session_epoch, self._key)
+            fetch_session = self._sessions.single_partition_session(session_id, session_epoch, self._key)
             if fetch_session is None:
                 return None
         local_log = self._partition.log
@@ -75,7 +75,7 @@ class FetchAgain:
         if fetch_session is not None:
             want = shape.want
             updated = tuple.__new__(FetchPartition, (want[0], offset, *want[2:]))
-            self._sessions.answered(fetch_session, self._key, updated, high, start)
+            self._sessions.record_fast_fetch(fetch_session, self._key, updated, high, start)
         aborted = records.aborted if self._committed else None
         return [shape.answer(matched, session_id, high, local_log.last_stable, start, aborted, length), records, TAIL]
 
@@ -83,7 +83,7 @@ class FetchAgain:
         partition, authorizer = self._partition, self._authorizer
         if partition.deleted or partition.offline:
             return False
-        if authorizer is not None and not authorizer.rights(session).may_read(partition.name.topic):
+        if authorizer is not None and not authorizer.permissions(session).may_read(partition.name.topic):
             return False
         return self._epoch is None or self._epoch == partition.log.leader_epoch
 

@@ -10,42 +10,42 @@ from dataclasses import dataclass, field
 
 from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.broker.counters import Counters
-from tierd.broker.fetch_sessions import Asked
+from tierd.broker.fetch_sessions import FetchContext
 from tierd.broker.partition import Partition
-from tierd.broker.partitions import Partitions
-from tierd.broker.remote_reads import RemoteReads, RemoteWant
-from tierd.storage.errors import OffsetOutOfRange, Repairing
+from tierd.broker.partitions import PartitionManager
+from tierd.broker.remote_reads import RemoteReadManager, RemoteReadRequest
+from tierd.storage.errors import OffsetOutOfRange, RepairInProgress
 from tierd.storage.view import LogSlice
 from tierd.wire.errors import ErrorCode
 from tierd.wire.fetch import FetchPartition, PartitionFetched
 from tierd.wire.primitives import TopicKey
 
-MOST_REMOTE = 16
+MAX_REMOTE_READS = 16
 """Per request. Further remote partitions are left for the next request."""
-ROWS_A_TURN = 100
+PARTITIONS_PER_YIELD = 100
 
 
 @dataclass(slots=True)
-class Round:
+class ReadPass:
     """The result of one pass over the partitions of a request."""
 
-    left_bytes: int
+    remaining_bytes: int
     rows: list[list[PartitionFetched]] = field(default_factory=list)
     slices: dict[tuple[int, int], LogSlice] = field(default_factory=dict)
     """The records, by (topic, partition) position in `rows`."""
-    remote: list[tuple[int, int, RemoteWant]] = field(default_factory=list)
+    remote: list[tuple[int, int, RemoteReadRequest]] = field(default_factory=list)
     """The position and request of each planned remote read. Its bytes are deducted from the budget in advance."""
-    tried: int = 0
+    probes: int = 0
     """Reads started although the bucket is unavailable, to detect its recovery."""
-    got_bytes: int = 0
+    read_bytes: int = 0
     failed: bool = False
 
     def put(self, slot: tuple[int, int], row: PartitionFetched, records: LogSlice) -> None:
         topic, index = slot
         self.rows[topic][index] = row
         self.slices[slot] = records
-        self.got_bytes += records.length
-        self.left_bytes -= records.length
+        self.read_bytes += records.length
+        self.remaining_bytes -= records.length
 
     def release(self) -> None:
         for records in self.slices.values():
@@ -53,37 +53,37 @@ class Round:
         self.slices.clear()
 
 
-class FetchPass:
+class PartitionReader:
     """Event loop thread only."""
 
-    def __init__(self, partitions: Partitions, reads: RemoteReads | None, counters: Counters) -> None:
+    def __init__(self, partitions: PartitionManager, reads: RemoteReadManager | None, counters: Counters) -> None:
         self._partitions = partitions
         self._reads = reads
         self._counters = counters
 
-    def once(self, context: Asked) -> Round:
+    def read_all(self, context: FetchContext) -> ReadPass:
         request = context.request
-        state = Round(request.max_bytes)
+        state = ReadPass(request.max_bytes)
         for topic, (_, wanted) in enumerate(request.topics):
             state.rows.append([])
             self._read_partitions(state, topic, wanted, context)
         return state
 
-    async def in_turns(self, context: Asked) -> Round:
+    async def read_all_yielding(self, context: FetchContext) -> ReadPass:
         """Like `read_all`, but yield to the event loop if there are many partitions."""
         request = context.request
-        if request.rows <= ROWS_A_TURN:
-            return self.once(context)
-        state = Round(request.max_bytes)
+        if request.rows <= PARTITIONS_PER_YIELD:
+            return self.read_all(context)
+        state = ReadPass(request.max_bytes)
         handled = 0
         try:
             for topic, (_, wanted) in enumerate(request.topics):
                 state.rows.append([])
-                for at in range(0, len(wanted), ROWS_A_TURN):
-                    chunk = wanted[at : at + ROWS_A_TURN]
+                for at in range(0, len(wanted), PARTITIONS_PER_YIELD):
+                    chunk = wanted[at : at + PARTITIONS_PER_YIELD]
                     self._read_partitions(state, topic, chunk, context)
                     handled += len(chunk)
-                    if handled >= ROWS_A_TURN:
+                    if handled >= PARTITIONS_PER_YIELD:
                         handled = 0
                         await asyncio.sleep(0)
         except BaseException:
@@ -91,7 +91,7 @@ class FetchPass:
             raise
         return state
 
-    def watched(self, context: Asked) -> list[Partition]:
+    def existing_partitions(self, context: FetchContext) -> list[Partition]:
         return [
             partition
             for topic, wanted in context.request.topics
@@ -100,7 +100,9 @@ class FetchPass:
             if (partition := self._partitions.get(name, want.partition)) is not None
         ]
 
-    def _read_partitions(self, state: Round, topic: int, wanted: Sequence[FetchPartition], context: Asked) -> None:
+    def _read_partitions(
+        self, state: ReadPass, topic: int, wanted: Sequence[FetchPartition], context: FetchContext
+    ) -> None:
         rows = state.rows[topic]
         key = context.request.topics[topic][0]
         name = self._partitions.topic_name(key)
@@ -121,11 +123,11 @@ class FetchPass:
             rows.append(_EMPTY)
             if partition is None:
                 state.failed = True
-                rows[-1] = PartitionFetched(want.partition, self._partitions.missing(name, want.partition))
+                rows[-1] = PartitionFetched(want.partition, self._partitions.missing_error(name, want.partition))
             else:
                 rows[-1] = self._read(state, slot, partition, want, context.request.isolation == 1)
 
-    def _unknown_id_error(self, key: TopicKey, index: int, context: Asked) -> ErrorCode:
+    def _unknown_id_error(self, key: TopicKey, index: int, context: FetchContext) -> ErrorCode:
         """Return the error code for an unknown topic id. The fetch session may remember the topic's name."""
         cached = None if context.session is None else context.session.partitions.get((key, index))
         if cached is None or cached.name is None:
@@ -136,7 +138,7 @@ class FetchPass:
         return ErrorCode.INCONSISTENT_TOPIC_ID if recreated else ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
 
     def _read(
-        self, state: Round, slot: tuple[int, int], partition: Partition, want: FetchPartition, committed: bool
+        self, state: ReadPass, slot: tuple[int, int], partition: Partition, want: FetchPartition, committed: bool
     ) -> PartitionFetched:
         error_code = _check_partition(partition, want)
         if error_code:
@@ -145,11 +147,11 @@ class FetchPass:
         local_log = partition.log
         if want.offset < local_log.local_start and self._reads is not None:
             return self._plan_remote(state, slot, partition, want, committed)
-        if state.left_bytes <= 0 and (state.got_bytes > 0 or state.remote):
+        if state.remaining_bytes <= 0 and (state.read_bytes > 0 or state.remote):
             return _row(partition, want, committed, None)
         try:
-            records = local_log.read(want.offset, min(want.max_bytes, state.left_bytes), committed=committed)
-        except Repairing:
+            records = local_log.read(want.offset, min(want.max_bytes, state.remaining_bytes), committed=committed)
+        except RepairInProgress:
             return _row(partition, want, committed, None)  # The partition wakes its waiters after the repair.
         except OffsetOutOfRange:
             # The offset is within the log, so it is in remote storage, but no bucket is configured.
@@ -160,15 +162,15 @@ class FetchPass:
         return self._include(state, slot, partition, want, committed, records)
 
     def _read_error(
-        self, state: Round, partition: Partition, want: FetchPartition, error: TierdError | OSError
+        self, state: ReadPass, partition: Partition, want: FetchPartition, error: TierdError | OSError
     ) -> PartitionFetched:
         state.failed = True
-        code = self._partitions.met(partition, error, "local read failed", at=want.offset)
+        code = self._partitions.handle_error(partition, error, "local read failed", at=want.offset)
         return PartitionFetched(want.partition, code)
 
     def _include(
         self,
-        state: Round,
+        state: ReadPass,
         slot: tuple[int, int],
         partition: Partition,
         want: FetchPartition,
@@ -176,7 +178,9 @@ class FetchPass:
         records: LogSlice,
     ) -> PartitionFetched:
         """Add *records* unless they exceed the budget, which only the first data of a response may do."""
-        if records.length == 0 or (state.got_bytes > 0 and records.length > min(want.max_bytes, state.left_bytes)):
+        if records.length == 0 or (
+            state.read_bytes > 0 and records.length > min(want.max_bytes, state.remaining_bytes)
+        ):
             records.release()
             return _row(partition, want, committed, None)
         row = _row(partition, want, committed, records)
@@ -184,35 +188,35 @@ class FetchPass:
         return row
 
     def _plan_remote(
-        self, state: Round, slot: tuple[int, int], partition: Partition, want: FetchPartition, committed: bool
+        self, state: ReadPass, slot: tuple[int, int], partition: Partition, want: FetchPartition, committed: bool
     ) -> PartitionFetched:
         assert self._reads is not None
         stop = partition.log.remote_end(want.offset, committed=committed)
         if want.offset >= stop:
             # Another broker has yet to upload it, which wakes the waiters.
             return _row(partition, want, committed, None)
-        if self._reads.away(partition):
+        if self._reads.is_unavailable(partition):
             # Start a read anyway, to detect when the bucket is available again.
             state.failed = True
-            if state.tried < MOST_REMOTE:
-                state.tried += 1
-                self._probe(RemoteWant(partition, want.offset, want.max_bytes, stop, committed))
+            if state.probes < MAX_REMOTE_READS:
+                state.probes += 1
+                self._probe(RemoteReadRequest(partition, want.offset, want.max_bytes, stop, committed))
             return PartitionFetched(want.partition, ErrorCode.KAFKA_STORAGE_ERROR)
-        limit = max(min(want.max_bytes, state.left_bytes), 0)
-        if len(state.remote) < MOST_REMOTE and (limit > 0 or not (state.remote or state.got_bytes)):
-            state.remote.append((*slot, RemoteWant(partition, want.offset, limit, stop, committed)))
-            state.left_bytes -= limit
+        limit = max(min(want.max_bytes, state.remaining_bytes), 0)
+        if len(state.remote) < MAX_REMOTE_READS and (limit > 0 or not (state.remote or state.read_bytes)):
+            state.remote.append((*slot, RemoteReadRequest(partition, want.offset, limit, stop, committed)))
+            state.remaining_bytes -= limit
         return _row(partition, want, committed, None)
 
-    def _probe(self, want: RemoteWant) -> None:
+    def _probe(self, want: RemoteReadRequest) -> None:
         assert self._reads is not None
-        self._reads.leave(want, self._reads.begin(want))
+        self._reads.detach(want, self._reads.begin(want))
 
-    def landed(
+    def complete_remote_read(
         self,
-        state: Round,
+        state: ReadPass,
         slot: tuple[int, int],
-        want: RemoteWant,
+        want: RemoteReadRequest,
         wanted: FetchPartition,
         committed: bool,
         task: "asyncio.Task[LogSlice]",
@@ -236,7 +240,7 @@ class FetchPass:
             # The records are remote, but the marker that aborts them may still be only in the local log.
             try:
                 local = partition.log.aborted(wanted.offset, records.stop)
-            except Repairing:
+            except RepairInProgress:
                 records.release()
                 return _row(partition, wanted, committed, None)
             except (TierdError, OSError) as error:
@@ -246,7 +250,7 @@ class FetchPass:
         return self._include(state, slot, partition, wanted, committed, records)
 
     def _read_beyond(
-        self, state: Round, slot: tuple[int, int], partition: Partition, want: FetchPartition, committed: bool
+        self, state: ReadPass, slot: tuple[int, int], partition: Partition, want: FetchPartition, committed: bool
     ) -> PartitionFetched:
         if want.offset < partition.log.local_start:
             return _row(partition, want, committed, None)  # Evicted meanwhile; the next fetch reads it from the bucket.

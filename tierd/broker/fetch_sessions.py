@@ -16,7 +16,7 @@ from tierd.wire.primitives import TopicKey
 
 EVICT_AFTER_MS: Final = 120_000
 """A session unused for this long can be evicted by any new session; one that is this old, by a larger session."""
-MOST_PARTITIONS: Final = 50_000
+MAX_CACHED_PARTITIONS: Final = 50_000
 """Over all sessions; about 500 bytes each."""
 _MAX_TOPIC_NAME_CHARS: Final = 249
 """No topic has a longer name, but a client could request one and fill the cache with it."""
@@ -29,10 +29,10 @@ _TOPIC_IDS_FROM: Final = API[ApiKey.FETCH].topic_ids_from
 Key = tuple[TopicKey, int]
 Rank = tuple[bool, int, int]
 """Eviction priority, lowest first: whether it is a follower's session, the partition count, the id."""
-Topics = list[tuple[TopicKey, list[FetchPartition]]]
+TopicRequests = list[tuple[TopicKey, list[FetchPartition]]]
 
 
-class Cached:
+class CachedPartition:
     """One partition of a session: the client's fetch parameters and the offsets last sent to it."""
 
     __slots__ = ("high_watermark", "log_start", "name", "want")
@@ -44,7 +44,7 @@ class Cached:
         self.high_watermark = -1
         self.log_start = -1
 
-    def note(self, row: PartitionFetched) -> bool:
+    def update_sent(self, row: PartitionFetched) -> bool:
         """Record *row* as sent, and return whether it contains anything new for the client."""
         high = -1 if row.high_watermark is None else row.high_watermark
         start = -1 if row.log_start is None else row.log_start
@@ -68,7 +68,7 @@ class FetchSession:
         self.created_ms = self.used_ms = now_ms
         self.epoch = _FIRST_EPOCH + 1
         """Expected in the next request."""
-        self.partitions: dict[Key, Cached] = {}
+        self.partitions: dict[Key, CachedPartition] = {}
         """Ordered by when they last returned records, oldest first."""
         self.size = 0
         """The partition count at its last use."""
@@ -77,9 +77,9 @@ class FetchSession:
     def rank(self) -> Rank:
         return self.privileged, self.size, self.id
 
-    def topics(self) -> Topics:
+    def topics(self) -> TopicRequests:
         """Return all partitions in request form, grouping adjacent partitions of the same topic."""
-        found: Topics = []
+        found: TopicRequests = []
         last: TopicKey | None = None
         for (topic, _), cached in self.partitions.items():
             if topic != last:
@@ -95,14 +95,14 @@ class FetchSession:
             for want in rows:
                 cached = self.partitions.get((topic, want.partition))
                 if cached is None:
-                    self.partitions[topic, want.partition] = Cached(want, name)
+                    self.partitions[topic, want.partition] = CachedPartition(want, name)
                 else:
                     cached.want = want
         for topic, indexes in request.forgotten:
             for index in indexes:
                 self.partitions.pop((topic, index), None)
 
-    def note(self, topic: TopicKey, row: PartitionFetched) -> bool:
+    def update_sent(self, topic: TopicKey, row: PartitionFetched) -> bool:
         """Return whether the response must include *row*. A partition with records moves to the end, for fairness."""
         key = topic, row.partition
         cached = self.partitions.get(key)
@@ -111,10 +111,10 @@ class FetchSession:
         if row.records_length:
             del self.partitions[key]
             self.partitions[key] = cached
-        return cached.note(row)
+        return cached.update_sent(row)
 
 
-class Asked(NamedTuple):
+class FetchContext(NamedTuple):
     """A Fetch request resolved against the session cache."""
 
     request: FetchRequest
@@ -122,7 +122,7 @@ class Asked(NamedTuple):
     session: FetchSession | None = None
     epoch: int = 0
     """The epoch that the session must still have when the response is built."""
-    makes: bool = False
+    creates_session: bool = False
     """Whether the response creates a session, if the cache has space."""
     error: ErrorCode = ErrorCode.NONE
     """A top-level error that replaces the whole response."""
@@ -130,11 +130,11 @@ class Asked(NamedTuple):
     """Whether the client may read a topic; None allows all."""
 
 
-class FetchSessions:
+class FetchSessionCache:
     """All fetch sessions of the broker."""
 
     def __init__(
-        self, clock: Clock, slots: int, names: Mapping[bytes, str], max_partitions: int = MOST_PARTITIONS
+        self, clock: Clock, slots: int, names: Mapping[bytes, str], max_partitions: int = MAX_CACHED_PARTITIONS
     ) -> None:
         """*names* maps topic ids to names."""
         self._clock = clock
@@ -150,39 +150,39 @@ class FetchSessions:
     def __len__(self) -> int:
         return len(self._sessions)
 
-    def open(self, version: int, request: FetchRequest) -> Asked:
+    def open(self, version: int, request: FetchRequest) -> FetchContext:
         """Resolve *request*: look up, update or close its session."""
         session_id, epoch = request.session_id, request.session_epoch
         if version < _SESSIONS_FROM or (session_id == 0 and epoch == _FINAL_EPOCH):
-            return Asked(request)
+            return FetchContext(request)
         if epoch in (_FIRST_EPOCH, _FINAL_EPOCH):
             self._remove(session_id)
-            return Asked(request, makes=epoch == _FIRST_EPOCH)
+            return FetchContext(request, creates_session=epoch == _FIRST_EPOCH)
         session = self._sessions.get(session_id)
         if session is None:
-            return Asked(request, error=ErrorCode.FETCH_SESSION_ID_NOT_FOUND)
+            return FetchContext(request, error=ErrorCode.FETCH_SESSION_ID_NOT_FOUND)
         if session.epoch != epoch:
-            return Asked(request, error=ErrorCode.INVALID_FETCH_SESSION_EPOCH)
+            return FetchContext(request, error=ErrorCode.INVALID_FETCH_SESSION_EPOCH)
         if session.by_id != (version >= _TOPIC_IDS_FROM):
-            return Asked(request, error=ErrorCode.FETCH_SESSION_TOPIC_ID_ERROR)
+            return FetchContext(request, error=ErrorCode.FETCH_SESSION_TOPIC_ID_ERROR)
         return self._continue_session(session, request)
 
-    def _continue_session(self, session: FetchSession, request: FetchRequest) -> Asked:
+    def _continue_session(self, session: FetchSession, request: FetchRequest) -> FetchContext:
         if not _has_cacheable_names(request):
             self._remove(session.id)
-            return Asked(request, error=ErrorCode.FETCH_SESSION_ID_NOT_FOUND)
+            return FetchContext(request, error=ErrorCode.FETCH_SESSION_ID_NOT_FOUND)
         session.update(request, self._names)
         if not session.partitions:
             self._remove(session.id)
-            return Asked(request)
+            return FetchContext(request)
         if self.partitions - session.size + len(session.partitions) > self._max_partitions:
             self._remove(session.id)
             # The client falls back to full requests, and gets no new session while the cache is full.
-            return Asked(request, error=ErrorCode.FETCH_SESSION_ID_NOT_FOUND)
+            return FetchContext(request, error=ErrorCode.FETCH_SESSION_ID_NOT_FOUND)
         self.touch(session)
-        return Asked(request._replace(topics=session.topics()), session, session.epoch)
+        return FetchContext(request._replace(topics=session.topics()), session, session.epoch)
 
-    def alone(self, session_id: int, epoch: int, key: Key) -> FetchSession | None:
+    def single_partition_session(self, session_id: int, epoch: int, key: Key) -> FetchSession | None:
         """Return the session if *epoch* is the expected one and *key* is its only partition."""
         session = self._sessions.get(session_id)
         if session is None or session.epoch != epoch or len(session.partitions) != 1 or key not in session.partitions:
@@ -198,7 +198,7 @@ class FetchSessions:
         self.partitions += len(session.partitions) - session.size
         session.size = len(session.partitions)
 
-    def make(
+    def create(
         self,
         version: int,
         request: FetchRequest,
@@ -216,13 +216,13 @@ class FetchSessions:
         session = FetchSession(self._new_id(), privileged=privileged, by_id=version >= _TOPIC_IDS_FROM, now_ms=now_ms)
         session.update(request._replace(forgotten=[]), self._names)  # A new session has nothing to forget.
         for key, row in responses.items():
-            session.partitions[key].note(row)
+            session.partitions[key].update_sent(row)
         session.size = size
         self.partitions += size
         self._sessions[session.id] = session
         return session.id
 
-    def answered(
+    def record_fast_fetch(
         self, session: FetchSession, key: Key, want: FetchPartition, high_watermark: int, log_start: int
     ) -> None:
         """Update a single-partition session after the fast path has returned records."""
@@ -243,7 +243,7 @@ class FetchSessions:
 
     def _evict(self, rank: Rank, now_ms: int) -> bool:
         """Evict a session in favor of a new one with *rank*. Return False if none can be evicted."""
-        removed = worth_less(list(self._sessions.values()), rank, now_ms)
+        removed = choose_eviction(list(self._sessions.values()), rank, now_ms)
         if removed is None:
             return False
         self._remove(removed.id)
@@ -255,7 +255,7 @@ def _has_cacheable_names(request: FetchRequest) -> bool:
     return max([len(topic) for topic, _ in request.topics], default=0) <= _MAX_TOPIC_NAME_CHARS
 
 
-def worth_less(sessions: Sequence[FetchSession], rank: Rank, now_ms: int) -> FetchSession | None:
+def choose_eviction(sessions: Sequence[FetchSession], rank: Rank, now_ms: int) -> FetchSession | None:
     """Return the session to evict for a new one with *rank*, or None. *sessions* are least recently used first."""
     if not sessions:
         return None

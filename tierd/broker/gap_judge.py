@@ -9,28 +9,28 @@ import logging
 from collections.abc import Sequence
 
 from tierd.base.errors import CorruptFile, DiskFull, RemoteUnavailable
-from tierd.broker.ongoing import Ongoing
+from tierd.broker.ongoing import BackgroundTasks
 from tierd.broker.partition import Partition
 from tierd.broker.ports import RemoteTier
 from tierd.storage.gaps import Gap
 
 log = logging.getLogger(__name__)
 
-AGAIN_S = 5.0
+RETRY_DELAY_S = 5.0
 
 
-class GapJudge:
+class GapResolver:
     """Resolves the gaps of one partition. Event loop thread only."""
 
     def __init__(self, partition: Partition, tier: RemoteTier | None) -> None:
         self._partition = partition
         self._tier = tier
-        self._tasks = Ongoing()
+        self._tasks = BackgroundTasks()
         self._task: asyncio.Task[None] | None = None
         self._remote_ends: dict[Gap, int] = {}
         """The remote end offset when each gap was first seen. A truncated segment may be uploaded later."""
 
-    async def judge(self) -> bool:
+    async def resolve(self) -> bool:
         """Resolve the pending gaps. Return False if some need another attempt. Raise DiskFull or OSError."""
         partition, local_log = self._partition, self._partition.log
         candidates = [gap for gap in local_log.found_gaps if self._may_be_remote(gap)]
@@ -76,7 +76,7 @@ class GapJudge:
             else:
                 log.error("offsets are lost", extra=fields)
 
-    def stay(self) -> None:
+    def start_watching(self) -> None:
         """Call after the log has begun: keep resolving the pending gaps, and those that reads find later."""
         self._partition.log.on_loss = self._schedule
         if self._partition.log.found_gaps:
@@ -88,16 +88,16 @@ class GapJudge:
         if self._tier is None or self._partition.remote is None:
             self._decide(self._partition.log.found_gaps, 0, 0)
         elif self._task is None or self._task.done():
-            self._task = self._tasks.begin(self._resolve_with_retries())
+            self._task = self._tasks.spawn(self._resolve_with_retries())
 
     async def _resolve_with_retries(self) -> None:
         partition = self._partition
         while not (partition.deleted or partition.offline):
             try:
-                if await self.judge():
+                if await self.resolve():
                     break
             except (DiskFull, OSError) as error:
                 log.error("cannot resolve lost offsets", extra={"partition": str(partition), "why": str(error)})
-            await asyncio.sleep(AGAIN_S)
-        partition.tell(self._tier)
+            await asyncio.sleep(RETRY_DELAY_S)
+        partition.notify_tierer(self._tier)
         partition.wake()

@@ -5,23 +5,23 @@ from typing import Any
 
 from tierd.base.ids import NO_ID, Uuid
 from tierd.broker.connection import CloseQuietly
-from tierd.broker.entrances import Advertised
-from tierd.broker.groups.ports import Handler, Layout
+from tierd.broker.entrances import AdvertisedAddress
+from tierd.broker.groups.ports import Handler, TopicLayout
 from tierd.broker.internal_topic import InternalTopic
-from tierd.broker.partitions import Partitions
+from tierd.broker.partitions import PartitionManager
 from tierd.storage.errors import StorageFailed
 from tierd.wire.api import ApiKey
 from tierd.wire.header import RequestHeader
 
 
-def once_settled(table: Mapping[ApiKey, Handler], topic: InternalTopic) -> dict[ApiKey, Handler]:
+def with_durable_appends(table: Mapping[ApiKey, Handler], topic: InternalTopic) -> dict[ApiKey, Handler]:
     """Wrap each handler so that it responds only once its appends are durable. A disk error closes the connection."""
 
     def wrap(handler: Handler) -> Handler:
         async def handle(header: RequestHeader, request: Any) -> Mapping[str, object]:
             fields = await handler(header, request)
             try:
-                await topic.settled()
+                await topic.wait_durable()
             except StorageFailed as error:
                 raise CloseQuietly from error
             return fields
@@ -31,10 +31,10 @@ def once_settled(table: Mapping[ApiKey, Handler], topic: InternalTopic) -> dict[
     return {key: wrap(handler) for key, handler in table.items()}
 
 
-class TopicIds:
+class BrokerTopicLookup:
     """Implements `TopicLookup` on the broker's partitions."""
 
-    def __init__(self, partitions: Partitions) -> None:
+    def __init__(self, partitions: PartitionManager) -> None:
         self._partitions = partitions
 
     def topic_id(self, topic: str, partition: int) -> Uuid | None:
@@ -43,9 +43,9 @@ class TopicIds:
             return None
         return state.id.topic_id if state.has_id else NO_ID
 
-    def layout(self, topic: str) -> Layout | None:
+    def layout(self, topic: str) -> TopicLayout | None:
         entry = self._partitions.topic(topic)
-        return None if entry is None else Layout(entry.id, entry.row.partitions)
+        return None if entry is None else TopicLayout(entry.id, entry.row.partitions)
 
     def names(self) -> list[str]:
         return [topic.name for topic in self._partitions.topics()]
@@ -55,10 +55,10 @@ class TopicIds:
         return None if entry is None else entry.name
 
 
-class OneNode:
+class SingleNodeLocator:
     """Implements `CoordinatorLocator`: this node coordinates every group and transactional id."""
 
-    def __init__(self, node_id: int, advertised: Advertised) -> None:
+    def __init__(self, node_id: int, advertised: AdvertisedAddress) -> None:
         self._node_id = node_id
         self._advertised = advertised
 

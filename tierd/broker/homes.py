@@ -11,7 +11,7 @@ from tierd.storage.log import Log
 
 
 @dataclass(slots=True, eq=False)
-class Home:
+class DataDir:
     """One configured data directory. Once offline, it stays offline until a restart."""
 
     path: Path
@@ -43,24 +43,24 @@ class Home:
         return stat.f_blocks * stat.f_frsize, stat.f_bavail * stat.f_frsize
 
 
-def unusable(path: Path, directory_id: str | None, reason: str) -> Home:
+def unusable_data_dir(path: Path, directory_id: str | None, reason: str) -> DataDir:
     """Return the entry for a directory that could not be opened."""
-    return Home(path.absolute(), None, directory_id, reason)
+    return DataDir(path.absolute(), None, directory_id, reason)
 
 
-class Homes:
+class DataDirs:
     """All data directories, in configuration order. Event loop thread only."""
 
-    def __init__(self, directories: Iterable[LogDirectory], missing: Iterable[Home] = ()) -> None:
+    def __init__(self, directories: Iterable[LogDirectory], missing: Iterable[DataDir] = ()) -> None:
         opened = [
-            Home(directory.path.absolute(), directory, str(directory.directory_id), directory.health.reason)
+            DataDir(directory.path.absolute(), directory, str(directory.directory_id), directory.health.reason)
             for directory in directories
         ]
         self._data_dirs = (*opened, *missing)
         self._by_path = {data_dir.path: data_dir for data_dir in self._data_dirs}
         self._by_id = {data_dir.id: data_dir for data_dir in self._data_dirs if data_dir.id is not None}
 
-    def __iter__(self) -> Iterator[Home]:
+    def __iter__(self) -> Iterator[DataDir]:
         return iter(self._data_dirs)
 
     @property
@@ -70,20 +70,20 @@ class Homes:
         )
 
     @property
-    def offline(self) -> tuple[Home, ...]:
+    def offline(self) -> tuple[DataDir, ...]:
         return tuple(data_dir for data_dir in self._data_dirs if not data_dir.online)
 
-    def of(self, log: Log) -> Home:
+    def of(self, log: Log) -> DataDir:
         """Return the data directory that contains *log*."""
         return self._by_path[log.directory.parent.absolute()]
 
-    def at(self, path: Path) -> Home | None:
+    def at(self, path: Path) -> DataDir | None:
         return self._by_path.get(path)
 
-    def by_id(self, directory_id: str) -> Home | None:
+    def by_id(self, directory_id: str) -> DataDir | None:
         return self._by_id.get(directory_id)
 
-    def emptiest_first(self, count: int = 1) -> Iterator[list[Home]]:
+    def emptiest_first(self, count: int = 1) -> Iterator[list[DataDir]]:
         """For each of *count* new partitions, yield the online directories, the one with the fewest partitions
         first."""
         counts = {data_dir: _partition_count(data_dir) for data_dir in self._data_dirs if data_dir.online}
@@ -94,29 +94,29 @@ class Homes:
                 counts[order[0]] += 1
 
 
-def _partition_count(data_dir: Home) -> int:
+def _partition_count(data_dir: DataDir) -> int:
     assert data_dir.directory is not None
     return len(data_dir.directory.logs) + data_dir.moving_in
 
 
 @dataclass(frozen=True, slots=True)
-class Offline:
+class OfflinePartition:
     """A partition that is unavailable because its data directory is offline."""
 
-    home: Home | None
+    data_dir: DataDir | None
     """None if the partition was not found and it is unknown which offline directory has it."""
     log: Log | None
     """The log as it was when it went offline; None if it has not been opened since startup."""
 
     @property
     def reason(self) -> str:
-        if self.home is None:
+        if self.data_dir is None:
             return "not found; a data directory is offline"
-        return f"{self.home.path} is offline: {self.home.reason}"
+        return f"{self.data_dir.path} is offline: {self.data_dir.reason}"
 
 
 class NoDirectoryLeft(TierdError):
     """All data directories are offline. The daemon exits; a restart checks the disks again."""
 
-    def __init__(self, data_dirs: Iterable[Home]) -> None:
+    def __init__(self, data_dirs: Iterable[DataDir]) -> None:
         super().__init__("; ".join(f"{data_dir.path} is offline: {data_dir.reason}" for data_dir in data_dirs))

@@ -12,12 +12,12 @@ from tierd.base.clock import Clock
 from tierd.base.errors import DiskFull, TierdError
 from tierd.base.ids import PartitionId
 from tierd.broker.partition import Partition
-from tierd.broker.partitions import Partitions
+from tierd.broker.partitions import PartitionManager
 from tierd.broker.ports import RemoteTier
-from tierd.broker.retention import released
-from tierd.broker.turns import in_turns
+from tierd.broker.retention import log_start_after_retention
+from tierd.broker.turns import iter_yielding
 from tierd.storage.directory import FREQUENT_CHECKPOINTS, RARE_CHECKPOINTS
-from tierd.storage.errors import FlushPutOff, Repairing, StorageFailed
+from tierd.storage.errors import FlushDeferred, RepairInProgress, StorageFailed
 
 log = logging.getLogger(__name__)
 
@@ -39,7 +39,7 @@ class Housekeeping:
 
     def __init__(
         self,
-        partitions: Partitions,
+        partitions: PartitionManager,
         tier: RemoteTier | None,
         clock: Clock,
         *,
@@ -92,7 +92,7 @@ class Housekeeping:
                 if self._dirty:
                     await _wait(self._stopped, BUSY_TICK_S)
         finally:
-            await self._partitions.starts.settle()
+            await self._partitions.log_starts.drain()
             self._thread.shutdown(wait=True)
         if self._fatal is not None:
             raise self._fatal
@@ -139,12 +139,12 @@ class Housekeeping:
         tick."""
         await self.flush([partition for partition in self._partitions if partition.tiered])
 
-    def tell_active(self) -> None:
+    def report_active_segments(self) -> None:
         """Report the current end of every tiered partition to the tierer, which normally hears only of closed
         segments."""
         for partition in self._partitions:
             if partition.tiered and not partition.deleted and not partition.offline and partition.log.size_bytes:
-                partition.tell(self._tier)
+                partition.notify_tierer(self._tier)
 
     async def flush(self, partitions: Iterable[Partition]) -> None:
         """Flush closed segments, and active ones as flush.ms and flush.messages require; then notify the tierer."""
@@ -156,7 +156,7 @@ class Housekeeping:
             if job is not None:
                 try:
                     await asyncio.get_running_loop().run_in_executor(self._thread, job.run)
-                except FlushPutOff as error:
+                except FlushDeferred as error:
                     log.warning("flush postponed", extra={"partition": str(partition), "why": str(error)})
                     self._dirty[partition] = None
                 except StorageFailed as error:
@@ -165,20 +165,20 @@ class Housekeeping:
                 local_log.flushed(job)
                 if local_log.high_watermark != old_watermark:
                     partition.wake()
-            if job is not None or partition.must_tell:
-                partition.tell(self._tier)
+            if job is not None or partition.needs_notification:
+                partition.notify_tierer(self._tier)
             if local_log.settings.flush_ms is not None and local_log.recovery_point < local_log.log_end:
                 self._dirty[partition] = None  # flush.ms can expire without another append.
 
     async def _roll_old(self) -> None:
         now_ms = self._clock.now_ms()
-        async for partition in in_turns(self._partitions, _PARTITIONS_PER_YIELD):
+        async for partition in iter_yielding(self._partitions, _PARTITIONS_PER_YIELD):
             try:
                 rolled = partition.log.maybe_roll(now_ms) or (
                     self._exceeds_archive_age(partition, now_ms) and partition.log.roll()
                 )
             except (TierdError, OSError) as error:
-                self._partitions.met(partition, error, "cannot roll segment")
+                self._partitions.handle_error(partition, error, "cannot roll segment")
                 continue
             if rolled or partition.log.flush_due(self._clock.monotonic_ms()):  # The flush settings may have changed.
                 self._dirty[partition] = None
@@ -187,7 +187,7 @@ class Housekeeping:
         """Retention removes only closed segments, so close the active ones that it is due for."""
         now_ms = self._clock.now_ms()
         rolled = []
-        async for partition in in_turns(self._partitions, _PARTITIONS_PER_YIELD):
+        async for partition in iter_yielding(self._partitions, _PARTITIONS_PER_YIELD):
             tiered = self._tier is not None and partition.tiered
             if partition.deleted or partition.offline or (partition.remote is not None and not tiered):
                 continue
@@ -195,14 +195,14 @@ class Housekeeping:
                 if partition.log.roll_if_expired(now_ms, partition.copied_to, tiered=tiered):
                     rolled.append(partition)
             except (TierdError, OSError) as error:
-                self._partitions.met(partition, error, "cannot roll segment")
+                self._partitions.handle_error(partition, error, "cannot roll segment")
         if rolled:
             self._mark_checkpoints_stale()
             await self.flush(rolled)
 
     async def _expire_producers(self) -> None:
         now_ms = self._clock.now_ms()
-        async for partition in in_turns(self._partitions, _PARTITIONS_PER_YIELD):
+        async for partition in iter_yielding(self._partitions, _PARTITIONS_PER_YIELD):
             partition.log.expire_producers(now_ms, self._producer_expiry_ms)
 
     def _exceeds_archive_age(self, partition: Partition, now_ms: int) -> bool:
@@ -219,7 +219,7 @@ class Housekeeping:
         """Apply retention to partitions that have no remote storage."""
         now_ms = self._clock.now_ms()
         moving: dict[Partition, int] = {}
-        async for partition in in_turns(self._partitions, _PARTITIONS_PER_YIELD):
+        async for partition in iter_yielding(self._partitions, _PARTITIONS_PER_YIELD):
             if partition.deleted or partition.offline or partition.remote is not None:
                 continue
             if self._tier is not None and partition.tiered:
@@ -240,8 +240,8 @@ class Housekeeping:
         """Return the log start offset after retention. Segments are validated first, so that a corrupt time index
         cannot make one expire early."""
         view = partition.view()
-        start = released(view, now_ms)
-        async for segment in in_turns(
+        start = log_start_after_retention(view, now_ms)
+        async for segment in iter_yielding(
             [closed_segment for closed_segment in view.closed if view.log_start < closed_segment.next_base <= start],
             _SEGMENTS_PER_YIELD,
         ):
@@ -249,14 +249,14 @@ class Housekeeping:
                 return view.log_start
             try:
                 partition.log.settled(segment.base)
-            except Repairing:
+            except RepairInProgress:
                 return view.log_start
             except (TierdError, OSError):
                 continue  # An expired segment is deleted even if it is damaged.
-        return min(start, released(partition.view(), now_ms))
+        return min(start, log_start_after_retention(partition.view(), now_ms))
 
     async def _move_log_starts(self, targets: Mapping[Partition, int]) -> None:
-        failed = await self._partitions.starts.move(targets) if targets else {}
+        failed = await self._partitions.log_starts.move(targets) if targets else {}
         for partition, start in targets.items():
             if partition in failed:
                 self._retention_failed(partition, failed[partition])
@@ -265,7 +265,7 @@ class Housekeeping:
                 self._mark_checkpoints_stale()
 
     def _retention_failed(self, partition: Partition, error: TierdError | OSError) -> None:
-        self._partitions.met(partition, error, "cannot apply retention")
+        self._partitions.handle_error(partition, error, "cannot apply retention")
 
     async def _in_thread(self, work: Callable[[], object]) -> None:
         """Run *work* in the flush thread. Disk errors are only logged, because the next tick retries."""

@@ -7,20 +7,20 @@ from concurrent.futures import Executor
 
 from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile, TierdError
-from tierd.broker.commits import Commits
-from tierd.broker.damage import DamagedRecords
+from tierd.broker.commits import GroupCommitter
+from tierd.broker.damage import CorruptRecords
 from tierd.broker.partition import Partition
-from tierd.broker.partitions import Partitions
-from tierd.broker.topics import Topics
+from tierd.broker.partitions import PartitionManager
+from tierd.broker.topics import TopicManager
 from tierd.config.topic import TopicSettings
-from tierd.storage.errors import Repairing
+from tierd.storage.errors import RepairInProgress
 from tierd.storage.header import parse_header
 from tierd.storage.view import LogSlice
 
 _CHUNK_BYTES = 1024 * 1024
 
 
-class NotHere(TierdError):
+class PartitionNotHosted(TierdError):
     """The partition does not exist on this broker."""
 
 
@@ -30,13 +30,13 @@ class InternalTopic:
     def __init__(
         self,
         name: str,
-        topics: Topics,
-        partitions: Partitions,
+        topics: TopicManager,
+        partitions: PartitionManager,
         clock: Clock,
         readers: Executor,
         *,
         appended: Callable[[Partition], None],
-        commits: Commits,
+        commits: GroupCommitter,
         default_partitions: int,
     ) -> None:
         self.name = name
@@ -80,7 +80,7 @@ class InternalTopic:
         """Return the log end offset. Raise PartitionNotHosted."""
         return self._get(partition).log.log_end
 
-    async def settled(self) -> None:
+    async def wait_durable(self) -> None:
         """Wait until all appends are as durable as the topic's settings require. Raise StorageFailed."""
         if self._unsettled:
             # The futures are shared: `gather` would cancel them for all waiters if one client disconnected.
@@ -115,21 +115,21 @@ class InternalTopic:
             finally:
                 records.release()
         except CorruptFile as error:
-            raise DamagedRecords(str(target), offset, str(error)) from error
+            raise CorruptRecords(str(target), offset, str(error)) from error
         except OSError as error:
-            self._partitions.note(target, error)
+            self._partitions.check_disk_error(target, error)
             raise
 
-    def told(self, partition: int, errors: Iterable[str]) -> None:
+    def report_load_errors(self, partition: int, errors: Iterable[str]) -> None:
         """Set the partition's load errors, which the problem list shows. An empty list clears them."""
         target = self._partitions.get(self.name, partition)
         if target is not None:
-            target.unread = tuple(errors)
+            target.load_errors = tuple(errors)
 
     def _get(self, partition: int) -> Partition:
         target = self._partitions.get(self.name, partition)
         if target is None:
-            raise NotHere(f"{self.name}-{partition} is not on this node")
+            raise PartitionNotHosted(f"{self.name}-{partition} is not on this node")
         return target
 
 
@@ -137,7 +137,7 @@ async def _read(target: Partition, offset: int) -> LogSlice:
     while True:
         try:
             return target.log.read(offset, _CHUNK_BYTES, committed=False)
-        except Repairing:
+        except RepairInProgress:
             await target.changed()
 
 

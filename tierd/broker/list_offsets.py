@@ -8,10 +8,10 @@ from typing import Any, TypeVar
 
 from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.broker.partition import Partition
-from tierd.broker.partitions import Partitions
+from tierd.broker.partitions import PartitionManager
 from tierd.broker.ports import RemoteTier
-from tierd.storage.errors import Repairing
-from tierd.storage.timelookup import Scan, Search
+from tierd.storage.errors import RepairInProgress
+from tierd.storage.timelookup import Search, TimestampScan
 from tierd.storage.view import TimestampOffset
 from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader
@@ -20,7 +20,7 @@ LATEST, EARLIEST, LARGEST_TIMESTAMP, EARLIEST_LOCAL, LATEST_TIERED, NEXT_UPLOAD 
 _FIRST_VERSION = {LATEST: 1, EARLIEST: 1, LARGEST_TIMESTAMP: 7, EARLIEST_LOCAL: 8, LATEST_TIERED: 9, NEXT_UPLOAD: 11}
 REMOTE_WAIT_S = 10.0
 """Maximum wait for the bucket. Clients drop the connection after 30 s, and their later requests queue behind this."""
-ROWS_A_TURN = 16
+PARTITIONS_PER_BATCH = 16
 """Partitions of one request that are looked up concurrently."""
 
 _Result = TypeVar("_Result")
@@ -32,7 +32,7 @@ Found = tuple[int, int, int | None]
 class ListOffsets:
     """Event loop thread only."""
 
-    def __init__(self, partitions: Partitions, tier: RemoteTier | None, threads: Executor) -> None:
+    def __init__(self, partitions: PartitionManager, tier: RemoteTier | None, threads: Executor) -> None:
         """*threads* run the segment scans, which can be slow."""
         self._partitions = partitions
         self._tier = tier
@@ -50,7 +50,7 @@ class ListOffsets:
         for name, wanted in _group_requests(request.topics).items():
             rows: list[Row] = []
             remaining = iter(wanted.items())
-            while batch := list(itertools.islice(remaining, ROWS_A_TURN)):
+            while batch := list(itertools.islice(remaining, PARTITIONS_PER_BATCH)):
                 found = [
                     self._row(header.version, name, index, requested, committed, deadline, timeout_code)
                     for index, requested in batch
@@ -73,7 +73,7 @@ class ListOffsets:
             return _error_row(index, ErrorCode.INVALID_REQUEST)
         partition = self._partitions.get(topic, index)
         if partition is None:
-            return _error_row(index, self._partitions.missing(topic, index))
+            return _error_row(index, self._partitions.missing_error(topic, index))
         client_epoch = getattr(requested, "current_leader_epoch", -1)
         if client_epoch >= 0 and client_epoch != partition.log.leader_epoch:
             older = client_epoch < partition.log.leader_epoch
@@ -88,7 +88,7 @@ class ListOffsets:
         except RemoteUnavailable:
             return _error_row(index, ErrorCode.KAFKA_STORAGE_ERROR)
         except (TierdError, OSError) as error:
-            return _error_row(index, self._partitions.met(partition, error, "offsets not found"))
+            return _error_row(index, self._partitions.handle_error(partition, error, "offsets not found"))
         offset, timestamp, epoch = found
         return {
             "partition_index": index,
@@ -155,7 +155,7 @@ class ListOffsets:
         while True:
             try:
                 return await self._run(search())
-            except Repairing:
+            except RepairInProgress:
                 await partition.changed()
 
     async def _run(self, search: Search[_Result]) -> _Result:
@@ -168,7 +168,7 @@ class ListOffsets:
             result: _Result = end.value
             return result
 
-    def _begin(self, scan: Scan) -> "Future[tuple[int, int] | None]":
+    def _begin(self, scan: TimestampScan) -> "Future[tuple[int, int] | None]":
         running = self._threads.submit(scan.run)
         running.add_done_callback(lambda _: scan.close())  # Also if the scan is cancelled before it runs.
         return running

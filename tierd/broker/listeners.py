@@ -6,18 +6,18 @@ from typing import TYPE_CHECKING
 from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
 from tierd.broker.counters import Counters
-from tierd.broker.entrances import Entrance
-from tierd.broker.sasl.mechanisms import SaslSide, tokens_of
-from tierd.broker.sasl.users import Users
-from tierd.broker.security.audit import Audit, Budget
+from tierd.broker.entrances import ListenerSecurity
+from tierd.broker.sasl.mechanisms import SaslListenerConfig, load_token_validator
+from tierd.broker.sasl.users import CredentialStore
+from tierd.broker.security.audit import Auditor, LogRateLimiter
 from tierd.broker.server import Server
-from tierd.broker.tls.contexts import TlsSide
+from tierd.broker.tls.contexts import TlsListenerConfig
 from tierd.config.listeners import Endpoint
 from tierd.config.model import Settings
-from tierd.remote.renewal import Renewal
+from tierd.remote.renewal import CredentialReloader
 
 if TYPE_CHECKING:
-    from tierd.broker.sasl.tokens import Tokens
+    from tierd.broker.sasl.tokens import TokenValidator
 
 log = logging.getLogger(__name__)
 
@@ -25,23 +25,27 @@ log = logging.getLogger(__name__)
 class Listeners:
     """Event loop thread only, except that changed certificate and key files are reloaded in other threads."""
 
-    def __init__(self, settings: Settings, users: Users, clock: Clock, counters: Counters, audit: Audit | None) -> None:
+    def __init__(
+        self, settings: Settings, users: CredentialStore, clock: Clock, counters: Counters, audit: Auditor | None
+    ) -> None:
         """Raise StartRefused if a certificate or the token verification keys are invalid."""
         self._endpoints = settings.endpoints
-        log_budget = Budget(clock)
+        log_budget = LogRateLimiter(clock)
 
-        def sasl(endpoint: Endpoint) -> SaslSide:
-            return SaslSide(endpoint.sasl, users, tokens_of(endpoint.sasl), clock, counters, log_budget, audit)
+        def sasl(endpoint: Endpoint) -> SaslListenerConfig:
+            return SaslListenerConfig(
+                endpoint.sasl, users, load_token_validator(endpoint.sasl), clock, counters, log_budget, audit
+            )
 
         self._entrances = [
-            Entrance(
+            ListenerSecurity(
                 name,
-                TlsSide(endpoint.tls, names=not endpoint.asks_sasl) if endpoint.speaks_tls else None,
+                TlsListenerConfig(endpoint.tls, names=not endpoint.asks_sasl) if endpoint.speaks_tls else None,
                 sasl(endpoint) if endpoint.asks_sasl else None,
             )
             for name, endpoint in self._endpoints.items()
         ]
-        self._renewal = Renewal([file for source in self._renewable for file in source.files], self._renew)
+        self._renewal = CredentialReloader([file for source in self._renewable for file in source.files], self._renew)
         self.addresses: dict[str, tuple[str, int]] = {}
         """The bound address of each open listener. The first is that of `listener.address`."""
 
@@ -52,7 +56,7 @@ class Listeners:
             self.addresses[entrance.name] = host, port = server.listen(endpoint.host, endpoint.port, entrance)
             fields = {"listener": entrance.name, "listening": f"{host}:{port}", "protocol": endpoint.security_protocol}
             log.info("listening", extra=fields)
-            if entrance.sasl is not None and entrance.sasl.asks_password and entrance.sasl.users.nobody():
+            if entrance.sasl is not None and entrance.sasl.requires_password and entrance.sasl.users.is_empty():
                 log.warning(
                     "no user can log in yet; add one with `tierd users add NAME`", extra={"listener": entrance.name}
                 )
@@ -65,8 +69,10 @@ class Listeners:
         self._renewal.close()
 
     @property
-    def _renewable(self) -> "list[TlsSide | Tokens]":
-        found: list[TlsSide | Tokens] = [security.tls for security in self._entrances if security.tls is not None]
+    def _renewable(self) -> "list[TlsListenerConfig | TokenValidator]":
+        found: list[TlsListenerConfig | TokenValidator] = [
+            security.tls for security in self._entrances if security.tls is not None
+        ]
         return [
             *found,
             *(

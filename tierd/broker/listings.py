@@ -9,11 +9,11 @@ from collections import defaultdict
 from typing import Any, Final
 
 from tierd.base.ids import Uuid
-from tierd.broker.partitions import Partitions, Topic
+from tierd.broker.partitions import PartitionManager, Topic
 from tierd.wire.api import ApiKey
 from tierd.wire.header import RequestHeader
 
-LONG_ROWS: Final = 200
+LARGE_RESPONSE_ROWS: Final = 200
 """A response with more rows than this, including nested rows, is large."""
 _MAX_CONCURRENT: Final = 2
 _MAX_TOPICS_COUNTED: Final = 20
@@ -40,20 +40,22 @@ _ALWAYS_LIMITED: Final = frozenset(
 _METADATA: Final = int(ApiKey.METADATA)
 
 
-class Listings:
+class LargeResponseLimiter:
     """Event loop thread only."""
 
-    def __init__(self, partitions: Partitions) -> None:
+    def __init__(self, partitions: PartitionManager) -> None:
         self._partitions = partitions
         self._semaphores: defaultdict[int, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(_MAX_CONCURRENT))
 
-    def turn(self, header: RequestHeader, request: Any) -> asyncio.Semaphore | None:
+    def semaphore_for(self, header: RequestHeader, request: Any) -> asyncio.Semaphore | None:
         """Return the semaphore to hold until the response is encoded, or None if the request is not limited.
 
         Clients request metadata for a few topics all the time, so Metadata is limited only for many partitions.
         """
         key = header.api_key
-        if key in _ALWAYS_LIMITED or (key == _METADATA and self._estimate_rows(header, request.topics) > LONG_ROWS):
+        if key in _ALWAYS_LIMITED or (
+            key == _METADATA and self._estimate_rows(header, request.topics) > LARGE_RESPONSE_ROWS
+        ):
             return self._semaphores[key]
         return None
 
@@ -61,7 +63,7 @@ class Listings:
         if topics is None or (not topics and header.version == 0):
             return sum([topic.row.partitions for topic in self._partitions.topics()])
         if len(topics) > _MAX_TOPICS_COUNTED:
-            return LONG_ROWS + 1
+            return LARGE_RESPONSE_ROWS + 1
         found = [self._find_topic(row) for row in topics]
         return sum([topic.row.partitions for topic in found if topic is not None])
 

@@ -15,14 +15,14 @@ _BACKOFF: Final = Backoff(100, 60_000)
 """Between attempts to load a partition, which may be large."""
 
 
-class OwnLog(Protocol):
+class ReplayableLog(Protocol):
     """The read side of an internal topic. Event loop thread only."""
 
     def replay(self, partition: int) -> AsyncIterator[bytes]:
         """Yield all batches from the log start to the log end, in chunks of about 1 MiB. Raise TierdError or
         OSError."""
 
-    def told(self, partition: int, wrong: Iterable[str]) -> None:
+    def report_load_errors(self, partition: int, wrong: Iterable[str]) -> None:
         """Set the partition's load errors, which the problem list shows. An empty list clears them."""
 
 
@@ -30,22 +30,22 @@ class Replay(Protocol):
     """Rebuilds coordinator state from the batches of one partition."""
 
     @property
-    def wrong(self) -> Iterable[str]:
+    def errors(self) -> Iterable[str]:
         """One message for each record that could not be decoded."""
 
     def feed(self, chunk: bytes) -> None:
         """Apply a chunk of batches. Runs in a thread. Raise CorruptRecords."""
 
 
-async def read_all(log: OwnLog, partition: int, replay: Replay, what: str) -> None:
+async def replay_partition(log: ReplayableLog, partition: int, replay: Replay, what: str) -> None:
     """Feed a partition to *replay* and report its load errors. *what* names its contents. Read errors propagate."""
     try:
         async for chunk in log.replay(partition):
             await asyncio.to_thread(replay.feed, chunk)
     except (TierdError, OSError) as error:
-        log.told(partition, [f"its {what} are not served: {error}"])
+        log.report_load_errors(partition, [f"its {what} are not served: {error}"])
         raise
-    log.told(partition, replay.wrong)
+    log.report_load_errors(partition, replay.errors)
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +57,7 @@ class _Failure:
     retry_at_ms: int
 
 
-class Loading(Generic[_T]):
+class LazyLoader(Generic[_T]):
     """Loads each partition on first use and caches the result. Concurrent callers share one load.
 
     After a failure, callers get the same error until the backoff has elapsed; then the next caller retries. Event loop

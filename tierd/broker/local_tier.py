@@ -11,14 +11,14 @@ from tierd.base.backoff import Backoff
 from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId, Uuid
-from tierd.broker.ongoing import Ongoing
+from tierd.broker.ongoing import BackgroundTasks
 from tierd.broker.partition import Partition
-from tierd.broker.partitions import Partitions
+from tierd.broker.partitions import PartitionManager
 from tierd.broker.ports import RemoteTier
-from tierd.broker.turns import in_turns
+from tierd.broker.turns import iter_yielding
 from tierd.config.topic_rules import TopicConfigError
 from tierd.remote.view import Claim, ClaimState, RemotePartition
-from tierd.storage.errors import Repairing, StorageFailed
+from tierd.storage.errors import RepairInProgress, StorageFailed
 
 log = logging.getLogger(__name__)
 
@@ -28,22 +28,22 @@ BACKOFF = Backoff(1_000, 10_000)
 _SEGMENTS_PER_YIELD = 16
 
 
-class LocalLog:
+class TiererCallbacks:
     """Event loop thread only. For a deleted partition, calls return the requested offset, since no data is left."""
 
-    def __init__(self, partitions: Partitions, clock: Clock) -> None:
+    def __init__(self, partitions: PartitionManager, clock: Clock) -> None:
         self._partitions = partitions
         self._clock = clock
         self.tier: RemoteTier | None = None
         """Notified of every change. Set after construction, because each side needs the other."""
-        self.unnoted: set[Uuid] = set()
+        self.unsaved_configs: set[Uuid] = set()
         """Topics with newer settings from the bucket that are not yet written to the registry."""
-        self._tasks = Ongoing()
+        self._tasks = BackgroundTasks()
         self._begin_task: asyncio.Task[None] | None = None
 
     def _check_online(self, part: PartitionId) -> None:
         """An offline partition still has its data, so it must stay unchanged until its directory is back."""
-        outage = self._partitions.outages.get(part)
+        outage = self._partitions.offline_partitions.get(part)
         if outage is not None:
             raise StorageFailed(outage.reason)
 
@@ -56,7 +56,7 @@ class LocalLog:
         if partition.deleted:
             return local_start
         new_start = partition.evict(local_start)
-        partition.tell(self.tier)
+        partition.notify_tierer(self.tier)
         return new_start
 
     async def move_log_start(self, part: PartitionId, log_start: int) -> int:
@@ -68,7 +68,7 @@ class LocalLog:
             await self._move(partition, log_start)
         if partition.deleted:
             return log_start
-        partition.tell(self.tier)
+        partition.notify_tierer(self.tier)
         return partition.log.log_start
 
     async def _validate_expiring(self, partition: Partition, log_start: int) -> bool:
@@ -82,12 +82,12 @@ class LocalLog:
             for closed_segment in before
             if (partition.copied_to or 0) < closed_segment.next_base <= log_start
         ]
-        async for segment in in_turns(local_only, _SEGMENTS_PER_YIELD):
+        async for segment in iter_yielding(local_only, _SEGMENTS_PER_YIELD):
             if partition.deleted or partition.offline:
                 break
             try:
                 partition.log.settled(segment.base)
-            except Repairing:
+            except RepairInProgress:
                 return False
             except (TierdError, OSError):
                 continue  # An expired segment is deleted even if it is damaged.
@@ -95,7 +95,7 @@ class LocalLog:
 
     async def _move(self, partition: Partition, log_start: int) -> None:
         """Raise DiskFull or OSError, or StorageFailed if the partition goes offline meanwhile."""
-        failed = await self._partitions.starts.move({partition: log_start})
+        failed = await self._partitions.log_starts.move({partition: log_start})
         self._check_online(partition.id)
         if partition in failed:
             raise failed[partition]
@@ -116,7 +116,7 @@ class LocalLog:
         """If the claim is held, initialize the partitions that wait for the bucket, retrying until they succeed."""
         tier, in_progress = self.tier, self._begin_task is not None and not self._begin_task.done()
         if tier is not None and tier.claim.state is ClaimState.HELD and self._partitions.waiting and not in_progress:
-            self._begin_task = self._tasks.begin(self._begin_waiting(tier))
+            self._begin_task = self._tasks.spawn(self._begin_waiting(tier))
 
     async def _begin_waiting(self, tier: RemoteTier) -> None:
         delays_s = BACKOFF.delays_s()
@@ -146,25 +146,25 @@ class LocalLog:
         log.warning(
             "the state directory has older settings of a topic than the bucket; using the bucket's", extra=fields
         )
-        self.unnoted.add(topic_id)
-        partitions.changes.begin("saving newer topic settings", self._save_config(topic_id, config))
+        self.unsaved_configs.add(topic_id)
+        partitions.changes.submit("saving newer topic settings", self._save_config(topic_id, config))
 
     async def _save_config(self, topic_id: Uuid, config: Mapping[str, str]) -> None:
         partitions = self._partitions
-        async with partitions.changes.turn:
+        async with partitions.changes.lock:
             topic = partitions.topic_by_id(topic_id)
             if topic is not None and topic.row.config == config:  # Otherwise a client has changed them since.
                 await partitions.changes.in_thread(partitions.registry.set_config, topic_id, config)
-            self.unnoted.discard(topic_id)
+            self.unsaved_configs.discard(topic_id)
 
     def tombstone_written(self, topic_id: Uuid) -> None:
         """Queue the removal of a topic whose tombstone is in the bucket."""
-        self._partitions.changes.begin("applying a topic tombstone", self._apply_tombstone(topic_id))
+        self._partitions.changes.submit("applying a topic tombstone", self._apply_tombstone(topic_id))
 
     async def _apply_tombstone(self, topic_id: Uuid) -> None:
         partitions, registry = self._partitions, self._partitions.registry
         in_thread = partitions.changes.in_thread
-        async with partitions.changes.turn:
+        async with partitions.changes.lock:
             topic = partitions.topic_by_id(topic_id)
             if topic is None:
                 await in_thread(registry.forget, topic_id)

@@ -10,36 +10,43 @@ from typing import Any, Final, Generic, TypeVar
 
 from tierd.base.errors import TierdError
 from tierd.broker.partition import Partition
-from tierd.broker.ports import Looker
+from tierd.broker.ports import BatchValidator
 from tierd.storage.header import BatchHeader
-from tierd.storage.look import LongLook, Look, Looking, Verdict, look_at_bytes, look_briefly
+from tierd.storage.look import (
+    RecordChecks,
+    RecordValidator,
+    ValidationDeferred,
+    ValidationResult,
+    validate_batch_bytes,
+    validate_records_inline,
+)
 
-MOST_BYTES: Final = 64 * 1024 * 1024
+MAX_QUEUED_BYTES: Final = 64 * 1024 * 1024
 """Total size of the queued batches. A single batch may exceed it."""
 
 _Result = TypeVar("_Result")
-Append = Callable[[memoryview, Looking], Coroutine[Any, Any, _Result]]
+Append = Callable[[memoryview, RecordValidator], Coroutine[Any, Any, _Result]]
 """Appends a batch with the given record validator. It is called again if it raises to request a slow validation."""
 
 
-class TooMuchWaits(TierdError):
+class AppendQueueFull(TierdError):
     """The queue is at its size limit. The producer can retry."""
 
 
-class InThread:
+class ThreadValidator:
     """Validates in a thread. It needs no worker process, but competes with the event loop for the GIL."""
 
-    async def look(self, batch: memoryview, rules: Look) -> Verdict:
-        return await asyncio.to_thread(look_at_bytes, batch, rules)
+    async def look(self, batch: memoryview, rules: RecordChecks) -> ValidationResult:
+        return await asyncio.to_thread(validate_batch_bytes, batch, rules)
 
     async def close(self) -> None:
         """Nothing to close."""
 
 
-class Behind(Generic[_Result]):
+class DeferredAppendQueue(Generic[_Result]):
     """Event loop thread only. The type parameter is the result of an append."""
 
-    def __init__(self, validator: Looker) -> None:
+    def __init__(self, validator: BatchValidator) -> None:
         self._validator = validator
         self.last: dict[Partition, asyncio.Task[_Result]] = {}
         """The last queued batch of each partition that has any. New batches must wait for it."""
@@ -50,15 +57,15 @@ class Behind(Generic[_Result]):
         self,
         partition: Partition,
         batch: memoryview,
-        rules: Look | None,
+        rules: RecordChecks | None,
         append: Append[_Result],
     ) -> "asyncio.Future[_Result]":
         """Queue a copy of *batch*: validate it against *rules*, if given, and *append* it after the earlier batches.
 
         Raise AppendQueueFull. The caller need not await the returned future.
         """
-        if self._queued_bytes and self._queued_bytes + len(batch) > MOST_BYTES:
-            raise TooMuchWaits(f"{self._queued_bytes} bytes of batches are waiting for validation; retry later")
+        if self._queued_bytes and self._queued_bytes + len(batch) > MAX_QUEUED_BYTES:
+            raise AppendQueueFull(f"{self._queued_bytes} bytes of batches are waiting for validation; retry later")
         self._queued_bytes += len(batch)
         copy = memoryview(bytearray(batch))
         task = asyncio.create_task(self._run(copy, rules, self.last.get(partition), append))
@@ -72,11 +79,11 @@ class Behind(Generic[_Result]):
     async def _run(
         self,
         batch: memoryview,
-        rules: Look | None,
+        rules: RecordChecks | None,
         previous: "asyncio.Task[_Result] | None",
         append: Append[_Result],
     ) -> _Result:
-        validate: Looking = look_briefly
+        validate: RecordValidator = validate_records_inline
         try:
             if rules is not None:
                 validate = _cached_verdict(rules, await self._validator.look(batch, rules))
@@ -86,7 +93,9 @@ class Behind(Generic[_Result]):
         while True:
             try:
                 return await append(batch, validate)
-            except LongLook as error:  # The batch was queued only for ordering, or the topic's settings have changed.
+            except (
+                ValidationDeferred
+            ) as error:  # The batch was queued only for ordering, or the topic's settings have changed.
                 validate = _cached_verdict(error.look, await self._validator.look(batch, error.look))
 
     def _on_done(self, partition: Partition, task: "asyncio.Task[_Result]", size_bytes: int) -> None:
@@ -109,10 +118,10 @@ def _report_unexpected(result: "asyncio.Future[_Result]") -> None:
         result.get_loop().call_exception_handler({"message": "an append failed", "exception": error})
 
 
-def _cached_verdict(validated_rules: Look, verdict: Verdict) -> Looking:
-    def validate(batch: memoryview, header: BatchHeader, rules: Look) -> Verdict:
+def _cached_verdict(validated_rules: RecordChecks, verdict: ValidationResult) -> RecordValidator:
+    def validate(batch: memoryview, header: BatchHeader, rules: RecordChecks) -> ValidationResult:
         if rules != validated_rules:
-            raise LongLook(rules)
+            raise ValidationDeferred(rules)
         return verdict
 
     return validate

@@ -10,18 +10,18 @@ from dataclasses import dataclass
 
 from tierd.base.errors import DiskFull
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
-from tierd.broker.homes import Home
+from tierd.broker.homes import DataDir
 from tierd.broker.partition import Partition
 from tierd.config.topic import TopicSettings
 from tierd.storage.directory import LogDirectory
-from tierd.storage.doomed import Leaving
+from tierd.storage.doomed import PendingDeletion
 from tierd.storage.log import Log
 
 log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Making:
+class LogCreation:
     """A job that creates the log of one partition, starting at offset 0 in leader epoch *epoch*."""
 
     name: TopicPartition
@@ -29,17 +29,21 @@ class Making:
     settings: TopicSettings
     epoch: int | None
     """None to create the log without beginning an epoch."""
-    homes: Sequence[Home]
+    data_dirs: Sequence[DataDir]
     """In order of preference."""
 
     def run(self) -> Log:
         """Any thread. Raise DiskFull or OSError."""
-        _, created = make_log(self.homes, self.name, self.topic_id, self.settings, self.epoch)
+        _, created = create_log(self.data_dirs, self.name, self.topic_id, self.settings, self.epoch)
         return created
 
 
-def make_log(
-    data_dirs: Iterable[Home], name: TopicPartition, topic_id: Uuid, settings: TopicSettings, epoch: int | None = None
+def create_log(
+    data_dirs: Iterable[DataDir],
+    name: TopicPartition,
+    topic_id: Uuid,
+    settings: TopicSettings,
+    epoch: int | None = None,
 ) -> tuple[LogDirectory, Log]:
     """Create a log in the first directory that is online and has space. With an *epoch*, begin it at offset 0.
 
@@ -63,10 +67,10 @@ def make_log(
 
 
 @dataclass(slots=True)
-class Removal:
+class LogRemoval:
     """A job that removes the directories of withdrawn partitions, grouped by data directory."""
 
-    parts: dict[LogDirectory, list[tuple[Partition, Leaving]]]
+    parts: dict[LogDirectory, list[tuple[Partition, PendingDeletion]]]
     checkpoints: Sequence[Callable[[], None]]
     """Jobs that rewrite the checkpoints without these partitions."""
 
@@ -90,9 +94,9 @@ class Removal:
         return removed
 
 
-def removal(rows: Iterable[tuple[LogDirectory, Partition]]) -> Removal:
+def plan_removal(rows: Iterable[tuple[LogDirectory, Partition]]) -> LogRemoval:
     """Detach the partitions' logs from their data directories. Event loop thread only."""
-    parts: dict[LogDirectory, list[tuple[Partition, Leaving]]] = defaultdict(list)
+    parts: dict[LogDirectory, list[tuple[Partition, PendingDeletion]]] = defaultdict(list)
     for directory, partition in rows:
         parts[directory].append((partition, directory.withdraw(partition.name)))
-    return Removal(parts, [directory.checkpoint_job() for directory in parts])
+    return LogRemoval(parts, [directory.checkpoint_job() for directory in parts])

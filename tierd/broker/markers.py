@@ -7,14 +7,14 @@ from typing import Protocol
 from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
 from tierd.base.ids import TopicPartition
-from tierd.broker.commits import Commits
-from tierd.broker.error_map import code_of
+from tierd.broker.commits import GroupCommitter
+from tierd.broker.error_map import error_code_for
 from tierd.broker.groups.ports import OFFSETS_TOPIC
 from tierd.broker.partition import Partition
-from tierd.broker.partitions import Partitions
+from tierd.broker.partitions import PartitionManager
 from tierd.broker.ports import RemoteTier
 from tierd.broker.transactions.ports import Marker
-from tierd.broker.turns import in_turns
+from tierd.broker.turns import iter_yielding
 from tierd.remote.view import ClaimState
 from tierd.storage.errors import AppendRefused, StorageFailed
 from tierd.wire.errors import ErrorCode
@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 _MARKERS_PER_YIELD = 64
 
 
-class HeldOffsets(Protocol):
+class PendingOffsetCommits(Protocol):
     """The group coordinator's side of transactions that commit offsets."""
 
     async def ready(self, partition: int) -> bool:
@@ -34,16 +34,16 @@ class HeldOffsets(Protocol):
         """Called after the marker is written: make the transaction's offsets visible, or discard them."""
 
 
-class Markers:
+class MarkerWriter:
     """Implements the transaction coordinator's marker protocol. Event loop thread only."""
 
     def __init__(
         self,
-        partitions: Partitions,
+        partitions: PartitionManager,
         tier: RemoteTier | None,
         clock: Clock,
-        commits: Commits,
-        offsets: HeldOffsets,
+        commits: GroupCommitter,
+        offsets: PendingOffsetCommits,
         *,
         appended: Callable[[Partition], None],
     ) -> None:
@@ -58,7 +58,7 @@ class Markers:
         """Append *marker* to each partition, wait for any required flush, and return the error codes."""
         codes: dict[TopicPartition, ErrorCode] = {}
         flushes: list[tuple[TopicPartition, Awaitable[None]]] = []
-        async for name in in_turns(partitions, _MARKERS_PER_YIELD):
+        async for name in iter_yielding(partitions, _MARKERS_PER_YIELD):
             if name.topic == OFFSETS_TOPIC and not await self._offsets.ready(name.partition):
                 codes[name] = ErrorCode.NOT_LEADER_OR_FOLLOWER  # As in Kafka while the groups are loading.
                 continue
@@ -69,14 +69,14 @@ class Markers:
             try:
                 await durable
             except StorageFailed as error:
-                codes[name] = code_of(error)
+                codes[name] = error_code_for(error)
         return codes
 
     def _append(self, name: TopicPartition, marker: Marker) -> tuple[ErrorCode, Awaitable[None] | None]:
         """Return the error code, and a flush to await if the topic's settings require one."""
         partition = self._partitions.get(name.topic, name.partition)
         if partition is None:
-            return self._partitions.missing(name.topic, name.partition), None
+            return self._partitions.missing_error(name.topic, name.partition), None
         if self._tier is not None and partition.tiered and self._tier.claim.state is ClaimState.LOST:
             return ErrorCode.KAFKA_STORAGE_ERROR, None
         local_log = partition.log
@@ -85,14 +85,14 @@ class Markers:
                 *marker[:3],
                 commit=marker.commit,
                 now_ms=self._clock.now_ms(),
-                raised=marker.raised,
-                decided=marker.decided,
+                raised=marker.epoch_bumped,
+                decided=marker.from_local_coordinator,
             )
         except AppendRefused as error:
             log.warning("cannot write transaction marker", extra={"partition": str(partition), "why": str(error)})
-            return code_of(error), None
+            return error_code_for(error), None
         except (TierdError, OSError) as error:
-            return self._partitions.met(partition, error, "cannot write transaction marker"), None
+            return self._partitions.handle_error(partition, error, "cannot write transaction marker"), None
         if wrote and name.topic == OFFSETS_TOPIC:
             self._offsets.ended(name.partition, marker.producer_id, commit=marker.commit)
         if wrote:

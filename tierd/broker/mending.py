@@ -6,20 +6,20 @@ from collections.abc import Iterable, Mapping
 
 from tierd.base.errors import CorruptFile, RemoteUnavailable, StartRefused
 from tierd.base.ids import PartitionId
-from tierd.broker.gap_judge import GapJudge
+from tierd.broker.gap_judge import GapResolver
 from tierd.broker.partition import Partition
 from tierd.broker.ports import RemoteTier
 from tierd.remote.view import RemotePartition
-from tierd.storage.errors import FlushPutOff, StorageFailed
-from tierd.storage.view import Seed
+from tierd.storage.errors import FlushDeferred, StorageFailed
+from tierd.storage.view import LogSeed
 
 log = logging.getLogger(__name__)
 
-SEED_AGAIN_S = (0.5, 1.0, 2.0, 4.0)
+SEED_RETRY_DELAYS_S = (0.5, 1.0, 2.0, 4.0)
 """Retry delays when a local log is replaced by the bucket's. They add up to the startup wait for the bucket."""
 
 
-async def begin_one(
+async def begin_partition(
     partition: Partition, epoch: int, tier: RemoteTier | None, *, over: bool, start_known: bool
 ) -> None:
     """Begin leader epoch *epoch* at or above the remote end offset. With *over*, discard the divergent local log.
@@ -34,26 +34,26 @@ async def begin_one(
         fields = {"partition": str(partition), "log_end": first, "copied_to": copied_to}
         if over:
             log.warning("the local log has diverged from the bucket", extra=fields)
-        elif not partition.taken:
+        elif not partition.restored:
             log.warning("the local log is behind the bucket", extra=fields)
         first, seed = copied_to, await _fetch_seed(partition, tier, retry=over)
     elif local_log.forgetful and copied_to is not None and tier is not None:
-        await recall(partition, copied_to, tier)
+        await restore_producer_state(partition, copied_to, tier)
     if partition.remote is not None:
         # Records may have been deleted before they were uploaded. Never reuse their offsets.
         first = max(first, partition.remote.log_start or 0)
-    gaps = GapJudge(partition, tier)
-    await gaps.judge()
+    gaps = GapResolver(partition, tier)
+    await gaps.resolve()
     local_log.begin(epoch, first, seed, over=over)
-    gaps.stay()
-    await make_visible(partition)
-    settle_log_start(partition, known=start_known)
-    partition.tell(tier)
+    gaps.start_watching()
+    await flush_to_log_end(partition)
+    resolve_log_start(partition, known=start_known)
+    partition.notify_tierer(tier)
 
 
-async def _fetch_seed(partition: Partition, tier: RemoteTier, *, retry: bool) -> Seed:
+async def _fetch_seed(partition: Partition, tier: RemoteTier, *, retry: bool) -> LogSeed:
     """Fetch the producer state and leader epochs. Use *retry* for a divergent log, which must not be served."""
-    delays_s = iter(SEED_AGAIN_S if retry else ())
+    delays_s = iter(SEED_RETRY_DELAYS_S if retry else ())
     while True:
         try:
             return await tier.seed(partition.id)
@@ -71,12 +71,12 @@ async def _fetch_seed(partition: Partition, tier: RemoteTier, *, retry: bool) ->
         await asyncio.sleep(pause_s)
 
 
-def is_behind(partition: Partition) -> bool:
+def is_behind_remote(partition: Partition) -> bool:
     """Return whether the bucket has offsets beyond the local log end."""
     return partition.copied_to is not None and partition.copied_to > partition.log.log_end
 
 
-def let_wait(partition: Partition) -> None:
+def defer_startup(partition: Partition) -> None:
     """Keep the partition read-only until `begin_partition`. Readers do not skip gaps that the bucket may fill."""
     partition.log.on_loss = _ignore_loss
     log.warning(
@@ -89,7 +89,7 @@ def _ignore_loss() -> None:
     """Gaps that reads find are resolved when the log begins."""
 
 
-async def recall(partition: Partition, copied_to: int, tier: RemoteTier) -> None:
+async def restore_producer_state(partition: Partition, copied_to: int, tier: RemoteTier) -> None:
     """Restore the producer state and leader epochs that the disk has lost from the bucket. If that fails, earlier
     producers are treated as new, as in Kafka."""
     fields: dict[str, object] = {"partition": str(partition), "copied_to": copied_to}
@@ -102,18 +102,18 @@ async def recall(partition: Partition, copied_to: int, tier: RemoteTier) -> None
         log.warning("older producers and epochs were taken from the bucket", extra=fields)
 
 
-async def make_visible(partition: Partition) -> None:
+async def flush_to_log_end(partition: Partition) -> None:
     """Flush batches that an unclean shutdown left above the high watermark, so that consumers can read them."""
     local_log = partition.log
     if local_log.high_watermark < local_log.log_end and (job := local_log.unflushed(active=True)) is not None:
         try:
             await asyncio.get_running_loop().run_in_executor(None, job.run)
-        except (FlushPutOff, StorageFailed) as error:
+        except (FlushDeferred, StorageFailed) as error:
             log.error("flush failed", extra={"partition": str(partition), "why": str(error)})
         local_log.flushed(job)
 
 
-def settle_log_start(partition: Partition, *, known: bool) -> None:
+def resolve_log_start(partition: Partition, *, known: bool) -> None:
     """Set the log start offset to the larger of the checkpoint's (*known*: it has an entry) and the bucket's.
 
     A missing entry does not mean the first local segment if the bucket has older ones (FORMAT.md, "Checkpoints"). If
@@ -124,7 +124,7 @@ def settle_log_start(partition: Partition, *, known: bool) -> None:
     if not known:
         oldest = None if remote is None else remote.start
         start = max(start, local_log.local_start if oldest is None else min(oldest, local_log.local_start))
-        if start < local_log.local_start and not partition.taken:
+        if start < local_log.local_start and not partition.restored:
             log.warning(
                 "log start was lost, taken from the bucket", extra={"partition": str(partition), "start": start}
             )
@@ -133,7 +133,7 @@ def settle_log_start(partition: Partition, *, known: bool) -> None:
     local_log.start_known = True
 
 
-def refuse_untiered(partitions: Iterable[Partition], remotes: Mapping[PartitionId, RemotePartition]) -> None:
+def check_tiering_not_disabled(partitions: Iterable[Partition], remotes: Mapping[PartitionId, RemotePartition]) -> None:
     """Raise StartRefused if tiering is disabled for a partition with remote-only records. Its log would start at the
     local start offset, and the older records would be dropped from the bucket."""
     for partition in partitions:

@@ -6,13 +6,13 @@ from uuid import UUID
 
 from tierd.base.errors import DiskFull
 from tierd.base.ids import Uuid
-from tierd.broker.entrances import Advertised
-from tierd.broker.operations import CLUSTER_OPERATIONS, NOT_ASKED, TOPIC_OPERATIONS
-from tierd.broker.partitions import Partitions, Topic
-from tierd.broker.topics import TopicRefused, Topics
-from tierd.broker.turns import in_turns
+from tierd.broker.entrances import AdvertisedAddress
+from tierd.broker.operations import CLUSTER_OPERATIONS, OPERATIONS_OMITTED, TOPIC_OPERATIONS
+from tierd.broker.partitions import PartitionManager, Topic
+from tierd.broker.topics import TopicError, TopicManager
+from tierd.broker.turns import iter_yielding
 from tierd.config.resolve import is_internal
-from tierd.config.topic_names import problem
+from tierd.config.topic_names import find_name_error
 from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader
 
@@ -23,17 +23,17 @@ _MAX_AUTO_CREATED = 100
 _TOPICS_PER_YIELD = 50
 
 
-class Metadata:
+class MetadataHandler:
     """Event loop thread only."""
 
     def __init__(
         self,
-        topics: Topics,
-        partitions: Partitions,
+        topics: TopicManager,
+        partitions: PartitionManager,
         *,
         node_id: int,
         cluster_id: str,
-        advertised: Advertised,
+        advertised: AdvertisedAddress,
         auto_create: bool,
         default_partitions: int,
     ) -> None:
@@ -53,7 +53,9 @@ class Metadata:
             "controller_id": self._node_id,
             "topics": await self._with_operations(header, request),
             "cluster_authorized_operations": (
-                CLUSTER_OPERATIONS if getattr(request, "include_cluster_authorized_operations", False) else NOT_ASKED
+                CLUSTER_OPERATIONS
+                if getattr(request, "include_cluster_authorized_operations", False)
+                else OPERATIONS_OMITTED
             ),
         }
 
@@ -70,7 +72,7 @@ class Metadata:
         may_create = self._auto_create and getattr(request, "allow_auto_topic_creation", True)
         creations_left = _MAX_AUTO_CREATED if may_create else 0
         rows = []
-        async for requested in in_turns(dict.fromkeys(request.topics), _TOPICS_PER_YIELD):
+        async for requested in iter_yielding(dict.fromkeys(request.topics), _TOPICS_PER_YIELD):
             topic_id = getattr(requested, "topic_id", None)
             if topic_id is not None and requested.name is None:
                 rows.append(self._by_id(topic_id))
@@ -83,37 +85,40 @@ class Metadata:
 
     async def _all_rows(self) -> list[dict[str, object]]:
         rows = []
-        async for name in in_turns(sorted(topic.name for topic in self._partitions.topics()), _TOPICS_PER_YIELD):
+        async for name in iter_yielding(sorted(topic.name for topic in self._partitions.topics()), _TOPICS_PER_YIELD):
             topic = self._partitions.topic(name)
             if topic is not None:
-                rows.append(self.shown(topic))
+                rows.append(self.topic_row(topic))
         return rows
 
     def _by_id(self, topic_id: UUID) -> dict[str, object]:
         topic = self._partitions.topic_by_id(Uuid(topic_id.bytes))
-        return _error_row(None, topic_id, ErrorCode.UNKNOWN_TOPIC_ID) if topic is None else self.shown(topic)
+        return _error_row(None, topic_id, ErrorCode.UNKNOWN_TOPIC_ID) if topic is None else self.topic_row(topic)
 
     async def _by_name(self, name: str, may_create: bool) -> dict[str, object]:
         topic = self._partitions.topic(name)
         if topic is not None:
-            return self.shown(topic)
-        if problem(name) is not None:
+            return self.topic_row(topic)
+        if find_name_error(name) is not None:
             return _error_row(name, None, ErrorCode.INVALID_TOPIC_EXCEPTION)
         if not may_create or is_internal(name):
             return _error_row(name, None, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
         try:
-            return self.shown(await self._topics.ensure(name, self._default_partitions))
-        except TopicRefused as error:
+            return self.topic_row(await self._topics.ensure(name, self._default_partitions))
+        except TopicError as error:
             return _error_row(name, None, error.code)
         except (DiskFull, OSError) as error:
             log.error("cannot create topic", extra={"topic": name, "why": str(error)})
             return _error_row(name, None, ErrorCode.KAFKA_STORAGE_ERROR)
 
-    def shown(self, topic: Topic) -> dict[str, object]:
+    def topic_row(self, topic: Topic) -> dict[str, object]:
         """Return the response entry of a topic with all its partitions."""
-        return {**self.head(topic), "partitions": [self.partition(topic, n) for n in range(topic.row.partitions)]}
+        return {
+            **self.topic_fields(topic),
+            "partitions": [self.partition_row(topic, n) for n in range(topic.row.partitions)],
+        }
 
-    def head(self, topic: Topic) -> dict[str, object]:
+    def topic_fields(self, topic: Topic) -> dict[str, object]:
         """Return the response entry of a topic without its partitions."""
         return {
             "error_code": 0,
@@ -122,7 +127,7 @@ class Metadata:
             "is_internal": topic.internal,
         }
 
-    def partition(self, topic: Topic, number: int) -> dict[str, object]:
+    def partition_row(self, topic: Topic, number: int) -> dict[str, object]:
         leader = self._partitions.leader_of(topic, number)
         if leader is None:
             outage = topic.offline.get(number)

@@ -16,14 +16,14 @@ from uuid import UUID
 
 from tierd.base.errors import CorruptFile, DiskFull
 from tierd.base.ids import PartitionId
-from tierd.broker.homes import Home
-from tierd.broker.ongoing import Ongoing
+from tierd.broker.homes import DataDir
+from tierd.broker.ongoing import BackgroundTasks
 from tierd.broker.partition import Partition
-from tierd.broker.partitions import Partitions
+from tierd.broker.partitions import PartitionManager
 from tierd.broker.ports import RemoteTier
 from tierd.broker.registry import MoveRow
 from tierd.storage import names
-from tierd.storage.folder_copy import CopyStopped, FolderCopy
+from tierd.storage.folder_copy import CopyStopped, PartitionCopy
 
 log = logging.getLogger(__name__)
 
@@ -40,8 +40,8 @@ class Move:
     """A move that is in progress or queued."""
 
     partition: Partition
-    target: Home
-    copy: FolderCopy | None = None
+    target: DataDir
+    copy: PartitionCopy | None = None
     cancelled: bool = False
 
     @property
@@ -49,10 +49,10 @@ class Move:
         return 0 if self.copy is None else self.copy.size_bytes
 
 
-class Moves:
+class LogDirMover:
     """Event loop thread only; the copy rounds run in a thread."""
 
-    def __init__(self, partitions: Partitions, tier: RemoteTier | None, *, swap_bytes: int = SWAP_BYTES) -> None:
+    def __init__(self, partitions: PartitionManager, tier: RemoteTier | None, *, swap_bytes: int = SWAP_BYTES) -> None:
         self._partitions = partitions
         self._tier = tier
         self._swap_bytes = swap_bytes
@@ -64,28 +64,28 @@ class Moves:
         self._thread = ThreadPoolExecutor(1, "move")
         self._registry_lock = asyncio.Lock()
         """Held from deciding on a change to a move's registry row until it is written."""
-        self._tasks = Ongoing()
+        self._tasks = BackgroundTasks()
         self._stopping = False
         self._stopped = asyncio.Event()
 
     def __iter__(self) -> Iterator[Move]:
         return iter(list(self._moves.values()))
 
-    def of(self, part: PartitionId) -> Move | None:
+    def get(self, part: PartitionId) -> Move | None:
         return self._moves.get(part)
 
     async def resume(self) -> None:
         """Restart the moves that a shutdown interrupted."""
-        for part, target in self._partitions.outages.unfinished:
+        for part, target in self._partitions.offline_partitions.unfinished:
             partition = self._partitions.by_id(part)
             if partition is not None and target.online:
                 await self.begin(partition, target)
 
-    async def begin(self, partition: Partition, target: Home) -> None:
+    async def begin(self, partition: Partition, target: DataDir) -> None:
         """Move *partition* to *target*, cancelling any move of it to another directory. Raise DiskFull."""
-        await self._tasks.whole(self._begin(partition, target))
+        await self._tasks.run_shielded(self._begin(partition, target))
 
-    async def _begin(self, partition: Partition, target: Home) -> None:
+    async def _begin(self, partition: Partition, target: DataDir) -> None:
         async with self._registry_lock:
             existing = self._moves.get(partition.id)
             if existing is not None and existing.target is target:
@@ -94,14 +94,14 @@ class Moves:
                 self._forget(existing)
                 if existing.copy is None:
                     await asyncio.to_thread(self._partitions.registry.end_move, partition.id)
-            source = self._partitions.homes.of(partition.log)
+            source = self._partitions.data_dirs.of(partition.log)
             if source is target:
                 return
             assert source.id is not None
             assert target.id is not None
             folder = names.marked_directory(partition.name, UUID(int=0), names.DirectoryMark.FUTURE)  # A placeholder.
             row = MoveRow(part=partition.id, source=source.id, target=target.id, folder=folder)
-            await asyncio.to_thread(self._partitions.registry.note_move, row)
+            await asyncio.to_thread(self._partitions.registry.save_move, row)
             move = self._moves[partition.id] = Move(partition, target)
             target.moving_in += 1
             self.idle.clear()
@@ -121,7 +121,7 @@ class Moves:
                 if not move.cancelled:
                     await self._move(move)
         finally:
-            await self._tasks.settle()
+            await self._tasks.drain()
             self._thread.shutdown(wait=True)
 
     def stop(self) -> None:
@@ -143,7 +143,7 @@ class Moves:
         return self._stopping or move.cancelled or move.partition.deleted or move.partition.offline
 
     async def _move(self, move: Move) -> None:
-        partition, data_dirs = move.partition, self._partitions.homes
+        partition, data_dirs = move.partition, self._partitions.data_dirs
         source = data_dirs.of(partition.log)
         if self._should_abort(move) or not move.target.online or source.directory is None:
             if self._moves.get(partition.id) is move:
@@ -175,9 +175,9 @@ class Moves:
         async with self._registry_lock:
             if self._should_abort(move):
                 raise CopyStopped(f"move of {move.partition} aborted")
-            await asyncio.to_thread(self._partitions.registry.note_move, row)
+            await asyncio.to_thread(self._partitions.registry.save_move, row)
 
-    async def _catch_up(self, move: Move, copy: FolderCopy) -> None:
+    async def _catch_up(self, move: Move, copy: PartitionCopy) -> None:
         """Copy in a thread until little remains and only appends are changing the files."""
         local_log = move.partition.log
         await self._in_thread(copy.begin)
@@ -198,7 +198,7 @@ class Moves:
     async def _in_thread(self, work: Callable[[], _Result]) -> _Result:
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)
 
-    def _swap(self, move: Move, copy: FolderCopy, source: Home, row: MoveRow) -> None:
+    def _swap(self, move: Move, copy: PartitionCopy, source: DataDir, row: MoveRow) -> None:
         """Switch to the copy without yielding. On DiskFull or OSError, the log stays in the source directory."""
         partition, registry = move.partition, self._partitions.registry
         local_log = partition.log
@@ -206,11 +206,11 @@ class Moves:
         assert move.target.directory is not None
         local_log.settle_files()
         copy.round(*local_log.active_log())
-        registry.note_move(replace(row, swapped=True))
+        registry.save_move(replace(row, swapped=True))
         try:
             move.target.directory.take_in(local_log, copy)
         except (DiskFull, OSError):
-            registry.note_move(row)  # Must precede the next append, after which only the source is complete.
+            registry.save_move(row)  # Must precede the next append, after which only the source is complete.
             raise
         try:
             source.directory.let_go(partition.name)
@@ -219,7 +219,7 @@ class Moves:
         except (DiskFull, OSError) as error:
             # The next startup finds the move in the registry and completes it.
             log.error("cannot clean up after the move", extra={"partition": str(partition), "why": str(error)})
-        partition.tell(self._tier)
+        partition.notify_tierer(self._tier)
 
     async def _abort(self, move: Move, row: MoveRow) -> None:
         """Delete the partial copy, even at shutdown: Kafka would take it for complete if it opened the directory. If

@@ -4,8 +4,8 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 from tierd.broker.partition import Partition
-from tierd.broker.partitions import Partitions
-from tierd.broker.turns import in_turns
+from tierd.broker.partitions import PartitionManager
+from tierd.broker.turns import iter_yielding
 from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader
 
@@ -19,7 +19,7 @@ _PARTITIONS_PER_YIELD: Final = 200
 class ElectLeaders:
     """No election is ever needed, because this node leads every partition that it has."""
 
-    def __init__(self, partitions: Partitions) -> None:
+    def __init__(self, partitions: PartitionManager) -> None:
         self._partitions = partitions
 
     async def __call__(self, header: RequestHeader, request: Any) -> Fields:
@@ -43,7 +43,7 @@ class ElectLeaders:
     def _code(self, topic: str, number: int, kind: int) -> ErrorCode:
         if self._partitions.get(topic, number) is not None:
             return ErrorCode.ELECTION_NOT_NEEDED
-        if self._partitions.missing(topic, number) is ErrorCode.UNKNOWN_TOPIC_OR_PARTITION:
+        if self._partitions.missing_error(topic, number) is ErrorCode.UNKNOWN_TOPIC_OR_PARTITION:
             return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
         preferred = kind == _PREFERRED
         return ErrorCode.PREFERRED_LEADER_NOT_AVAILABLE if preferred else ErrorCode.ELIGIBLE_LEADERS_NOT_AVAILABLE
@@ -61,7 +61,7 @@ _MESSAGES: Final = {
 class OffsetForLeaderEpoch:
     """Returns the end offset of a leader epoch, which clients use to detect log truncation."""
 
-    def __init__(self, partitions: Partitions) -> None:
+    def __init__(self, partitions: PartitionManager) -> None:
         self._partitions = partitions
 
     async def __call__(self, header: RequestHeader, request: Any) -> Fields:
@@ -70,7 +70,7 @@ class OffsetForLeaderEpoch:
                 "topic": requested.topic,
                 "partitions": [
                     self._row(requested.topic, part)
-                    async for part in in_turns(requested.partitions, _PARTITIONS_PER_YIELD)
+                    async for part in iter_yielding(requested.partitions, _PARTITIONS_PER_YIELD)
                 ],
             }
             for requested in request.topics
@@ -80,7 +80,7 @@ class OffsetForLeaderEpoch:
     def _row(self, topic: str, requested: Any) -> Fields:
         partition = self._partitions.get(topic, requested.partition)
         if partition is None:
-            return _epoch_row(requested.partition, self._partitions.missing(topic, requested.partition))
+            return _epoch_row(requested.partition, self._partitions.missing_error(topic, requested.partition))
         client_epoch, latest = requested.current_leader_epoch, partition.log.leader_epoch
         if client_epoch >= 0 and client_epoch != latest:
             code = ErrorCode.FENCED_LEADER_EPOCH if client_epoch < latest else ErrorCode.UNKNOWN_LEADER_EPOCH

@@ -7,11 +7,11 @@ from uuid import UUID
 
 from kio.index import load_request_schema
 
-from tierd.broker.partitions import Partitions
+from tierd.broker.partitions import PartitionManager
 from tierd.wire.api import ApiKey
 from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader
-from tierd.wire.schema import shapes
+from tierd.wire.schema import field_specs
 
 _TOPIC_IDS_VERSION: Final = 10
 _NO_OFFSET: Final = {"committed_offset": -1, "committed_leader_epoch": -1, "metadata": ""}
@@ -22,7 +22,7 @@ Handler = Callable[[RequestHeader, Any], Awaitable[Any]]
 
 def _element_type(entity: type[Any], name: str) -> type[Any]:
     """Return the element class of the array field *name*."""
-    element = next(shape.entity for shape in shapes(entity) if shape.name == name)
+    element = next(shape.entity for shape in field_specs(entity) if shape.name == name)
     assert element is not None
     return element
 
@@ -32,13 +32,13 @@ _FETCH_GROUP: Final = _element_type(load_request_schema(ApiKey.OFFSET_FETCH, _TO
 _FETCH_TOPIC: Final = _element_type(_FETCH_GROUP, "topics")
 
 
-class OffsetsById:
+class OffsetTopicIdAdapter:
     """Wraps the offset handlers, translating topic ids to names in requests and back in responses."""
 
-    def __init__(self, partitions: Partitions) -> None:
+    def __init__(self, partitions: PartitionManager) -> None:
         self._partitions = partitions
 
-    def before(self, table: Mapping[ApiKey, Handler]) -> dict[ApiKey, Handler]:
+    def wrap(self, table: Mapping[ApiKey, Handler]) -> dict[ApiKey, Handler]:
         return {
             **table,
             ApiKey.OFFSET_COMMIT: self._commit(table[ApiKey.OFFSET_COMMIT]),

@@ -13,7 +13,7 @@ def _report_to_loop(error: BaseException) -> None:
     asyncio.get_running_loop().call_exception_handler({"message": "background task failed", "exception": error})
 
 
-class Ongoing:
+class BackgroundTasks:
     """Tasks that continue if their caller is cancelled, so that a disconnect cannot leave a topic half created.
 
     The owner drains them at shutdown. An error that is not *expected* is a bug and goes to *broken* (by default the
@@ -29,18 +29,18 @@ class Ongoing:
         self._expected = expected
         self._tasks: set[asyncio.Task[Any]] = set()
 
-    def begin(self, work: Coroutine[Any, Any, _T]) -> "asyncio.Task[_T]":
+    def spawn(self, work: Coroutine[Any, Any, _T]) -> "asyncio.Task[_T]":
         """Start *work*. Cancelling a caller that awaits the returned task also cancels the task."""
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._on_done)
         return task
 
-    async def whole(self, work: Coroutine[Any, Any, _T]) -> _T:
+    async def run_shielded(self, work: Coroutine[Any, Any, _T]) -> _T:
         """Run *work* and return its result. Cancelling the caller does not cancel the work."""
-        return await asyncio.shield(self.begin(work))
+        return await asyncio.shield(self.spawn(work))
 
-    async def settle(self, timeout_s: float | None = None) -> None:
+    async def drain(self, timeout_s: float | None = None) -> None:
         """Wait for all tasks, including those started meanwhile. Cancel any that are still running after
         *timeout_s*."""
         while self._tasks:

@@ -27,16 +27,16 @@ class Operation(IntEnum):
     TWO_PHASE_COMMIT = 15
 
 
-def bits(*operations: Operation) -> int:
+def operation_bits(*operations: Operation) -> int:
     return sum(1 << operation for operation in operations)
 
 
-NOT_ASKED: Final = -(1 << 31)
+OPERATIONS_OMITTED: Final = -(1 << 31)
 """Returned when the request did not ask for authorized operations."""
 _CONFIGS: Final = (Operation.DESCRIBE_CONFIGS, Operation.ALTER_CONFIGS)
-OF_GROUP: Final = (Operation.READ, Operation.DELETE, Operation.DESCRIBE, *_CONFIGS)
-OF_TOPIC: Final = (*OF_GROUP, Operation.WRITE, Operation.CREATE, Operation.ALTER)
-OF_CLUSTER: Final = (
+GROUP_OPERATION_TYPES: Final = (Operation.READ, Operation.DELETE, Operation.DESCRIBE, *_CONFIGS)
+TOPIC_OPERATION_TYPES: Final = (*GROUP_OPERATION_TYPES, Operation.WRITE, Operation.CREATE, Operation.ALTER)
+CLUSTER_OPERATION_TYPES: Final = (
     Operation.CREATE,
     Operation.ALTER,
     Operation.DESCRIBE,
@@ -44,8 +44,8 @@ OF_CLUSTER: Final = (
     Operation.IDEMPOTENT_WRITE,
     *_CONFIGS,
 )
-GROUP_OPERATIONS: Final = bits(*OF_GROUP)
-TOPIC_OPERATIONS: Final = bits(*OF_TOPIC)
-CLUSTER_OPERATIONS: Final = bits(*OF_CLUSTER)
+GROUP_OPERATIONS: Final = operation_bits(*GROUP_OPERATION_TYPES)
+TOPIC_OPERATIONS: Final = operation_bits(*TOPIC_OPERATION_TYPES)
+CLUSTER_OPERATIONS: Final = operation_bits(*CLUSTER_OPERATION_TYPES)
 """Every operation of each resource type: what a client may do when ACLs are not enforced."""
 assert TOPIC_OPERATIONS == 3576  # The value that Kafka returns.

@@ -11,7 +11,7 @@ from tierd.remote.view import RemotePartition
 from tierd.storage.log import Log
 from tierd.storage.view import PartitionView
 
-AWAY_MS = 30_000
+REMOTE_UNAVAILABLE_MS = 30_000
 """After remote reads have gone unanswered for this long, fetches return KAFKA_STORAGE_ERROR instead of no records."""
 
 log = logging.getLogger(__name__)
@@ -27,15 +27,15 @@ class Partition:
         "deleted",
         "id",
         "internal",
+        "load_errors",
         "log",
         "name",
         "offline",
         "remote",
-        "silent_ms",
-        "taken",
-        "tried_ms",
+        "remote_attempt_ms",
+        "remote_pending_since_ms",
+        "restored",
         "unpublished_start",
-        "unread",
         "unreadable",
     )
 
@@ -46,22 +46,22 @@ class Partition:
         self.internal = internal
         """Part of a Kafka internal topic: written only by the broker, and never tiered."""
         self.remote: RemotePartition | None = None
-        self.silent_ms: int | None = None
+        self.remote_pending_since_ms: int | None = None
         """Monotonic time since which remote reads have gone unanswered; None if the last one completed."""
-        self.tried_ms = 0
+        self.remote_attempt_ms = 0
         """Monotonic time of the last remote read attempt."""
         self.unpublished_start: int | None = None
         """A log start offset set by DeleteRecords that is not yet in the head in the bucket."""
         self.unreadable: tuple[int, str] | None = None
         """The offset and reason of the last read, local or remote, that found unreadable data."""
-        self.unread: tuple[str, ...] = ()
+        self.load_errors: tuple[str, ...] = ()
         """For an internal topic: what the coordinator could not read during its last load."""
         self.deleted = False
         self.offline = False
         """Its data directory has failed. It is unavailable until the next startup."""
         self.archived = False
         """Served read-only, in archive mode or watch mode."""
-        self.taken = False
+        self.restored = False
         """Created empty by disaster recovery, so being behind the bucket does not indicate local data loss."""
         self._reported: PartitionView | None = None
         self._waiters: dict[Callable[[], None], None] = {}
@@ -69,25 +69,25 @@ class Partition:
     def __str__(self) -> str:
         return str(self.name)
 
-    def wait(self, wake: Callable[[], None]) -> None:
+    def add_waiter(self, wake: Callable[[], None]) -> None:
         """Call *wake* on every change that may concern a waiting fetch, until `remove_waiter`."""
         self._waiters[wake] = None
 
-    def forget(self, wake: Callable[[], None]) -> None:
+    def remove_waiter(self, wake: Callable[[], None]) -> None:
         self._waiters.pop(wake, None)
 
     @property
-    def awaited(self) -> bool:
+    def has_waiters(self) -> bool:
         return bool(self._waiters)
 
     async def changed(self) -> None:
         """Wait for the next `wake`."""
         event = asyncio.Event()
-        self.wait(event.set)
+        self.add_waiter(event.set)
         try:
             await event.wait()
         finally:
-            self.forget(event.set)
+            self.remove_waiter(event.set)
 
     def wake(self) -> None:
         """Notify the waiters after an append, an offset change or a deletion."""
@@ -105,7 +105,7 @@ class Partition:
             self.log.on_loss()
         return new_start
 
-    def tell(self, tier: RemoteTier | None) -> None:
+    def notify_tierer(self, tier: RemoteTier | None) -> None:
         """Send the partition's state to the tierer. An unreadable partition is not sent, so the tierer leaves it be."""
         if tier is None or self.deleted or self.offline:
             return
@@ -118,7 +118,7 @@ class Partition:
         tier.partition_changed(self._reported)
 
     @property
-    def must_tell(self) -> bool:
+    def needs_notification(self) -> bool:
         """Whether the tierer's view is stale although housekeeping has flushed nothing.
 
         This happens when the active segment gets its first record, when a transaction that blocked closed segments
@@ -131,10 +131,14 @@ class Partition:
         closed = reported.active_base < self.log.sealed
         return unblocked or closed or (reported.active_append_ms is None and self.log.log_end > reported.active_base)
 
-    def reads_refused(self, now_ms: int) -> bool:
+    def is_remote_unavailable(self, now_ms: int) -> bool:
         """Return whether remote reads have gone unanswered for 30 s, with a recent attempt. *now_ms* is monotonic."""
-        pending_since_ms, attempt_age_ms = self.silent_ms, now_ms - self.tried_ms
-        return pending_since_ms is not None and now_ms - pending_since_ms > AWAY_MS and attempt_age_ms <= AWAY_MS
+        pending_since_ms, attempt_age_ms = self.remote_pending_since_ms, now_ms - self.remote_attempt_ms
+        return (
+            pending_since_ms is not None
+            and now_ms - pending_since_ms > REMOTE_UNAVAILABLE_MS
+            and attempt_age_ms <= REMOTE_UNAVAILABLE_MS
+        )
 
     @property
     def has_id(self) -> bool:

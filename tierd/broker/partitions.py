@@ -8,17 +8,23 @@ from dataclasses import dataclass, field, replace
 from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile, DiskFull, RemoteUnavailable, StartRefused, TierdError
 from tierd.base.ids import NO_ID, PartitionId, TopicPartition, Uuid
-from tierd.broker.adopting import listed, refuse_copies, refuse_strangers, say_what_is_missing, without_id
-from tierd.broker.changes import Changes
-from tierd.broker.error_map import code_of
-from tierd.broker.homes import Home, Homes, Offline
-from tierd.broker.making import Making, Removal, make_log, removal
-from tierd.broker.mending import begin_one, is_behind, let_wait, refuse_untiered
-from tierd.broker.outages import Outages
+from tierd.broker.adopting import (
+    check_duplicate_topic_ids,
+    check_unregistered_partitions,
+    checkpointed_partitions,
+    log_nonzero_starts,
+    topics_without_id,
+)
+from tierd.broker.changes import TopicChangeQueue
+from tierd.broker.error_map import error_code_for
+from tierd.broker.homes import DataDir, DataDirs, OfflinePartition
+from tierd.broker.making import LogCreation, LogRemoval, create_log, plan_removal
+from tierd.broker.mending import begin_partition, check_tiering_not_disabled, defer_startup, is_behind_remote
+from tierd.broker.outages import OfflinePartitions
 from tierd.broker.partition import Partition
 from tierd.broker.ports import RemoteTier
 from tierd.broker.registry import Registry, TopicRow
-from tierd.broker.starts import Starts
+from tierd.broker.starts import LogStartUpdater
 from tierd.config.resolve import TopicDefaults, is_internal
 from tierd.config.topic import TopicSettings
 from tierd.remote.view import ClaimState, RemotePartition
@@ -37,7 +43,7 @@ class Topic:
     row: TopicRow
     settings: TopicSettings
     partitions: dict[int, Partition] = field(default_factory=dict)
-    offline: dict[int, Offline] = field(default_factory=dict)
+    offline: dict[int, OfflinePartition] = field(default_factory=dict)
     """The partitions in offline data directories. The others are still served."""
     read_only: bool = False
     """The topic is not in the registry and cannot be changed: it has no topic id, or is in archive or watch mode."""
@@ -55,12 +61,12 @@ class Topic:
         return is_internal(self.row.name)
 
     @property
-    def whole(self) -> bool:
+    def is_complete(self) -> bool:
         """Whether every partition exists or is offline. False while the topic is being created."""
         return len(self.partitions) + len(self.offline) >= self.row.partitions
 
 
-class Partitions:
+class PartitionManager:
     """Owns all topics and partitions. At startup, call `load` and then `begin`. Event loop thread only."""
 
     def __init__(
@@ -71,14 +77,14 @@ class Partitions:
         clock: Clock,
         *,
         node_id: int = 1,
-        unusable: Iterable[Home] = (),
+        unusable: Iterable[DataDir] = (),
     ) -> None:
         """*directories* are open; the *unusable* ones could not be opened."""
         self.registry = registry
         self.defaults = defaults
-        self.homes = Homes(directories, unusable)
-        self.starts = Starts(self.homes)
-        self.outages = Outages(registry, self.homes)
+        self.data_dirs = DataDirs(directories, unusable)
+        self.log_starts = LogStartUpdater(self.data_dirs)
+        self.offline_partitions = OfflinePartitions(registry, self.data_dirs)
         self.clock = clock
         self._node_id = node_id
         self._topics: dict[str, Topic] = {}
@@ -89,7 +95,7 @@ class Partitions:
         self._checkpointed_starts: set[TopicPartition] = set()
         self.waiting: set[PartitionId] = set()
         """Partitions that reject appends because their next offset depends on the bucket, which is unreachable."""
-        self.changes = Changes()
+        self.changes = TopicChangeQueue()
         self._begin_lock = asyncio.Lock()
         """Keeps a partition from beginning twice when the claim succeeds while `begin` is still running."""
         self.generation = 0
@@ -131,13 +137,13 @@ class Partitions:
     @property
     def directories(self) -> tuple[LogDirectory, ...]:
         """The online data directories."""
-        return self.homes.online
+        return self.data_dirs.online
 
     def leader_of(self, topic: Topic, partition: int) -> int | None:
         """Return the leader's node id, or None if the partition is missing or offline."""
         return self._node_id if partition in topic.partitions else None
 
-    def missing(self, topic: str, partition: int) -> ErrorCode:
+    def missing_error(self, topic: str, partition: int) -> ErrorCode:
         """Return the error code for a partition that `get` does not find."""
         known = self._topics.get(topic)
         if known is not None and partition in known.offline:
@@ -151,24 +157,24 @@ class Partitions:
         two ids or a partition has two directories.
         """
         self._resume_deletions()
-        self.outages.settle()
+        self.offline_partitions.recover_moves()
         self._checkpointed_starts = {
-            name for log_dir in self.directories for name in listed(log_dir, LOG_START_CHECKPOINT)
+            name for log_dir in self.directories for name in checkpointed_partitions(log_dir, LOG_START_CHECKPOINT)
         }
         rows = {row.name: row for row in self.registry.topics()}
         found: dict[str, dict[int, Log]] = {}
         for directory in self.directories:
             for name, local_log in list(directory.logs.items()):
-                if self.outages.counts(PartitionId(local_log.topic_id, name.partition)):
+                if self.offline_partitions.is_authoritative(PartitionId(local_log.topic_id, name.partition)):
                     found.setdefault(name.topic, {})[name.partition] = local_log
-        refuse_copies(rows, found)
-        refuse_strangers(self.registry, self.homes, found)
+        check_duplicate_topic_ids(rows, found)
+        check_unregistered_partitions(self.registry, self.data_dirs, found)
         for topic, logs in found.items():
             rows[topic] = self._row_for(topic, logs, rows.get(topic))
         for row in rows.values():
             self.open_topic(row, found.get(row.name, {}))
-        self.outages.note_places((partition.id, partition.log) for partition in self)
-        for row, logs in without_id(self.directories, self._topics, self.clock.now_ms()):
+        self.offline_partitions.save_placements((partition.id, partition.log) for partition in self)
+        for row, logs in topics_without_id(self.directories, self._topics, self.clock.now_ms()):
             self.open_topic(row, logs, read_only=True)
 
     def _resume_deletions(self) -> None:
@@ -194,7 +200,7 @@ class Partitions:
             self.registry.add(row)
             log.info("topic adopted", extra={"topic": name, "topic_id": str(row.id), "partitions": sorted(logs)})
             if not self.defaults.tiering:
-                say_what_is_missing(name, logs)
+                log_nonzero_starts(name, logs)
         elif max(logs, default=-1) >= row.partitions:
             row = replace(row, partitions=max(logs) + 1)
             self.registry.set_partitions(row.id, row.partitions)
@@ -207,13 +213,13 @@ class Partitions:
             if number in logs:
                 continue
             part = PartitionId(row.id, number)
-            if (outage := self.outages.away(part)) is not None:
+            if (outage := self.offline_partitions.find_offline(part)) is not None:
                 topic.offline[number] = outage
             # An internal topic needs all its partitions, even if it was adopted.
-            elif not row.adopted or topic.internal or self.outages.lost(part, tiered=tiered):
+            elif not row.adopted or topic.internal or self.offline_partitions.is_lost(part, tiered=tiered):
                 logs[number] = self._create_missing_log(topic, number)
         for number, local_log in sorted(logs.items()):
-            self.take(topic, number, local_log)
+            self.add_partition(topic, number, local_log)
         return self._register(topic)
 
     def _register(self, topic: Topic) -> Topic:
@@ -239,20 +245,20 @@ class Partitions:
         Also raise StartRefused.
         """
         async with self._begin_lock:
-            refuse_untiered(self, remotes)
+            check_tiering_not_disabled(self, remotes)
             self.epoch = epoch
             self.waiting = set(waiting)
             for partition in self:
                 partition.remote = remotes.get(partition.id)
                 if partition.offline:
                     continue
-                if tier is not None and tier.claim.state is not ClaimState.HELD and is_behind(partition):
+                if tier is not None and tier.claim.state is not ClaimState.HELD and is_behind_remote(partition):
                     self.waiting.add(partition.id)  # Its producer state must come from the bucket.
                 if partition.id not in self.waiting:
                     await self._begin_now(partition, tier, over=partition.id in outside)
                 if partition.id in self.waiting:
-                    let_wait(partition)
-                    partition.tell(tier)
+                    defer_startup(partition)
+                    partition.notify_tierer(tier)
 
     async def _begin_now(self, partition: Partition, tier: RemoteTier | None, *, over: bool) -> None:
         try:
@@ -288,9 +294,9 @@ class Partitions:
     async def _try_begin(self, partition: Partition, tier: RemoteTier | None, *, over: bool = False) -> None:
         try:
             known = partition.name in self._checkpointed_starts
-            await begin_one(partition, self.epoch, tier, over=over, start_known=known)
+            await begin_partition(partition, self.epoch, tier, over=over, start_known=known)
         except (DiskFull, OSError) as error:
-            data_dir = self.homes.of(partition.log)
+            data_dir = self.data_dirs.of(partition.log)
             if data_dir.directory is None or len(self.directories) == 1:
                 raise
             data_dir.directory.health.fail(str(error))
@@ -306,29 +312,29 @@ class Partitions:
         topic.row, topic.settings = replace(topic.row, config=config), settings
         for partition in topic.partitions.values():
             partition.log.settings = settings
-            partition.tell(tier)
+            partition.notify_tierer(tier)
         self.generation += 1
 
-    def making(self, topic: Topic, numbers: Sequence[int]) -> list[Making]:
+    def plan_creation(self, topic: Topic, numbers: Sequence[int]) -> list[LogCreation]:
         """Return the jobs that create new partitions in threads. Pass their results to `add_logs`."""
         return [
-            Making(TopicPartition(topic.name, number), topic.id, topic.settings, self.epoch, data_dirs)
-            for number, data_dirs in zip(numbers, self.homes.emptiest_first(len(numbers)), strict=True)
+            LogCreation(TopicPartition(topic.name, number), topic.id, topic.settings, self.epoch, data_dirs)
+            for number, data_dirs in zip(numbers, self.data_dirs.emptiest_first(len(numbers)), strict=True)
         ]
 
-    def made(self, topic: Topic, logs: Iterable[Log], tier: RemoteTier | None) -> None:
+    def add_logs(self, topic: Topic, logs: Iterable[Log], tier: RemoteTier | None) -> None:
         """Start serving newly created logs whose placements are in the registry."""
         for local_log in logs:
-            data_dir = self.homes.of(local_log)
+            data_dir = self.data_dirs.of(local_log)
             assert data_dir.directory is not None
             data_dir.directory.adopt(local_log)
-            partition = self.take(topic, local_log.name.partition, local_log)
+            partition = self.add_partition(topic, local_log.name.partition, local_log)
             if data_dir.reason is not None:  # The directory went offline meanwhile.
                 self._take_partition_offline(partition, data_dir)
-            partition.tell(tier)
+            partition.notify_tierer(tier)
         self.generation += 1
 
-    def withdraw(self, topic: Topic) -> Removal:
+    def withdraw(self, topic: Topic) -> LogRemoval:
         """Stop serving a topic, and return the job that removes its directories."""
         if self._topics.get(topic.name) is topic:
             del self._topics[topic.name]
@@ -342,49 +348,51 @@ class Partitions:
             partition.wake()
             if partition.archived:
                 continue  # It has no directory.
-            directory = self.homes.of(partition.log).directory
+            directory = self.data_dirs.of(partition.log).directory
             assert directory is not None
             removed.append((directory, partition))
         for number in topic.offline:
-            self.outages.forget(PartitionId(topic.id, number))
-        return removal(removed)
+            self.offline_partitions.forget(PartitionId(topic.id, number))
+        return plan_removal(removed)
 
-    def note(self, partition: Partition, error: BaseException) -> None:
+    def check_disk_error(self, partition: Partition, error: BaseException) -> None:
         """Take the partition's data directory offline if *error* indicates a disk failure."""
-        directory = self.homes.of(partition.log).directory
+        directory = self.data_dirs.of(partition.log).directory
         if directory is not None:
             directory.health.note(error)
 
-    def met(self, partition: Partition, error: TierdError | OSError, event: str, *, at: int | None = None) -> ErrorCode:
+    def handle_error(
+        self, partition: Partition, error: TierdError | OSError, event: str, *, at: int | None = None
+    ) -> ErrorCode:
         """Log *error* as *event*, check for disk failure, and return the error code. *at* is the offset being read."""
         log.error(event, extra={"partition": str(partition), "why": str(error)})
         if at is not None and isinstance(error, CorruptFile):
             partition.unreadable = (at, str(error))
-        self.note(partition, error)
-        return code_of(error)
+        self.check_disk_error(partition, error)
+        return error_code_for(error)
 
-    def take_offline(self, data_dir: Home) -> None:
+    def take_offline(self, data_dir: DataDir) -> None:
         """Take all partitions of a data directory offline. They have no leader until the next startup."""
         if data_dir.directory is None or data_dir.reason is not None:
             return
         data_dir.reason = data_dir.directory.health.reason or "disk failure"
         self.generation += 1
         for partition in (*self, *self.read_only):
-            if self.homes.of(partition.log) is data_dir:
+            if self.data_dirs.of(partition.log) is data_dir:
                 self._take_partition_offline(partition, data_dir)
         log.error("partitions are offline", extra={"directory": str(data_dir.path), "why": data_dir.reason})
 
-    def _take_partition_offline(self, partition: Partition, data_dir: Home) -> None:
+    def _take_partition_offline(self, partition: Partition, data_dir: DataDir) -> None:
         name = partition.name
         topic = self._topics[name.topic]
         del topic.partitions[name.partition]
         del self._by_name[name.topic, name.partition]
         self._by_id.pop(partition.id, None)
-        topic.offline[name.partition] = self.outages.add(partition.id, data_dir, partition.log)
+        topic.offline[name.partition] = self.offline_partitions.add(partition.id, data_dir, partition.log)
         partition.offline = True
         partition.wake()
 
-    def take(self, topic: Topic, number: int, local_log: Log) -> Partition:
+    def add_partition(self, topic: Topic, number: int, local_log: Log) -> Partition:
         partition = Partition(local_log, PartitionId(topic.id, number), internal=topic.internal)
         topic.partitions[number] = partition
         self._by_name[topic.name, number] = partition
@@ -393,7 +401,7 @@ class Partitions:
         return partition
 
     def _create_missing_log(self, topic: Topic, number: int) -> Log:
-        (data_dirs,) = self.homes.emptiest_first()
-        directory, created = make_log(data_dirs, TopicPartition(topic.name, number), topic.id, topic.settings)
+        (data_dirs,) = self.data_dirs.emptiest_first()
+        directory, created = create_log(data_dirs, TopicPartition(topic.name, number), topic.id, topic.settings)
         directory.adopt(created)
         return created

@@ -6,104 +6,107 @@ from typing import Protocol
 from tierd.base.clock import Clock
 from tierd.base.errors import StartRefused
 from tierd.base.ids import TopicPartition
-from tierd.broker.cleaning import Cleaning, CleaningLimits
-from tierd.broker.commits import Commits
+from tierd.broker.cleaning import CleanerLimits, LogCleaner
+from tierd.broker.commits import GroupCommitter
 from tierd.broker.counters import Counters
 from tierd.broker.delete_records import DeleteRecords
-from tierd.broker.fetch import Fetch
-from tierd.broker.fetch_sessions import FetchSessions
-from tierd.broker.group_ports import TopicIds
-from tierd.broker.groups.consumer.groups import ConsumerGroups
-from tierd.broker.groups.coordinator import Coordinator
-from tierd.broker.groups.expiry import OffsetsExpiry
-from tierd.broker.groups.export import GroupsTier, OffsetsExport
+from tierd.broker.fetch import FetchHandler
+from tierd.broker.fetch_sessions import FetchSessionCache
+from tierd.broker.group_ports import BrokerTopicLookup
+from tierd.broker.groups.consumer.groups import ConsumerGroupManager
+from tierd.broker.groups.coordinator import GroupCoordinator
+from tierd.broker.groups.expiry import OffsetExpiration
+from tierd.broker.groups.export import OffsetBackup, OffsetBackupStore
 from tierd.broker.groups.model import GroupLimits
 from tierd.broker.groups.ports import OFFSETS_TOPIC
 from tierd.broker.groups.txn_store import TransactionalOffsets
 from tierd.broker.housekeeping import Housekeeping
 from tierd.broker.internal_topic import InternalTopic
-from tierd.broker.looking import Behind, InThread
-from tierd.broker.markers import Markers
-from tierd.broker.moves import Moves
-from tierd.broker.partitions import Partitions
-from tierd.broker.ports import Looker, RemoteTier, Worker
-from tierd.broker.produce import Produce
-from tierd.broker.produce_work import Late
-from tierd.broker.producer_ids import ProducerIds
+from tierd.broker.looking import DeferredAppendQueue, ThreadValidator
+from tierd.broker.markers import MarkerWriter
+from tierd.broker.moves import LogDirMover
+from tierd.broker.partitions import PartitionManager
+from tierd.broker.ports import BatchValidator, RemoteTier, Worker
+from tierd.broker.produce import ProduceHandler
+from tierd.broker.produce_work import DeferredResult
+from tierd.broker.producer_ids import ProducerIdManager
 from tierd.broker.registry import Registry
-from tierd.broker.remote_reads import RemoteReads
-from tierd.broker.repairing import RepairThread
-from tierd.broker.sasl.users import Users
-from tierd.broker.security.audit import Audit, AuditFile, AuditLog, Denied
+from tierd.broker.remote_reads import RemoteReadManager
+from tierd.broker.repairing import SegmentRepairer
+from tierd.broker.sasl.users import CredentialStore
+from tierd.broker.security.audit import AuditFileSink, AuditLogSink, Auditor, Denial
 from tierd.broker.security.authorizer import Authorizer
-from tierd.broker.security.export import AccessExport, AccessTier
-from tierd.broker.security.quotas import Quotas
-from tierd.broker.slow_disks import SlowDisks
-from tierd.broker.topics import Topics
-from tierd.broker.transactions.coordinator import Limits as TransactionLimits
-from tierd.broker.transactions.coordinator import Transactions
+from tierd.broker.security.export import AccessBackup, AccessBackupStore
+from tierd.broker.security.quotas import ClientQuotaManager
+from tierd.broker.slow_disks import DiskThrottle
+from tierd.broker.topics import TopicManager
+from tierd.broker.transactions.coordinator import TransactionCoordinator, TransactionLimits
 from tierd.broker.transactions.ports import STATE_TOPIC
 from tierd.config.model import Settings
 
 
-class FilesTier(GroupsTier, AccessTier, Protocol):
+class MetadataBackupTier(OffsetBackupStore, AccessBackupStore, Protocol):
     """Stores backups of group offsets, ACLs and quotas in the bucket, for recovery after the disks are lost."""
 
 
-class Parts:
+class BrokerComponents:
     """Only constructs the components. `Broker` starts and stops them."""
 
     def __init__(
         self,
         settings: Settings,
         registry: Registry,
-        partitions: Partitions,
+        partitions: PartitionManager,
         tier: RemoteTier | None,
         clock: Clock,
         *,
         worker: Worker | None,
-        looker: Looker | None,
-        files: FilesTier | None = None,
+        looker: BatchValidator | None,
+        files: MetadataBackupTier | None = None,
     ) -> None:
         self.settings, self.partitions, self.tier, self._clock = settings, partitions, tier, clock
         self.counters = Counters()
         self.housekeeping = self._housekeeping()
-        self.repair_thread = RepairThread(partitions, tier, self.housekeeping.fail)
-        self.commits = Commits(self.counters, committed=self.housekeeping.appended, broken=self.housekeeping.fail)
+        self.segment_repairer = SegmentRepairer(partitions, tier, self.housekeeping.fail)
+        self.commits = GroupCommitter(
+            self.counters, committed=self.housekeeping.appended, broken=self.housekeeping.fail
+        )
         self.read_threads = ThreadPoolExecutor(4, "reads")
         self.lookup_threads = ThreadPoolExecutor(2, "lookups")
 
-        self.users = Users(registry)
-        self.topics = Topics(partitions, tier, clock)
-        self.moves = Moves(partitions, tier)
+        self.users = CredentialStore(registry)
+        self.topics = TopicManager(partitions, tier, clock)
+        self.moves = LogDirMover(partitions, tier)
         self.delete_records = DeleteRecords(partitions, tier)
-        self.cleaning = None if worker is None else self._cleaning(worker)
+        self.log_cleaner = None if worker is None else self._cleaning(worker)
 
-        self.remote_reads = None if tier is None else RemoteReads(tier, clock, self.counters)
+        self.remote_reads = None if tier is None else RemoteReadManager(tier, clock, self.counters)
         self.audit = _audit(settings, clock)
         self.authorizer = self._authorizer(registry)
-        self.quotas = Quotas(
+        self.quotas = ClientQuotaManager(
             registry, clock, windows=settings.access.quota_windows, window_s=settings.access.quota_window_s
         )
-        self.fetch_sessions = FetchSessions(clock, settings.fetch_session_slots, partitions.names)
-        self.fetch = Fetch(partitions, self.remote_reads, self.counters, self.authorizer, self.fetch_sessions)
+        self.fetch_sessions = FetchSessionCache(clock, settings.fetch_session_slots, partitions.names)
+        self.fetch = FetchHandler(partitions, self.remote_reads, self.counters, self.authorizer, self.fetch_sessions)
 
-        self.topic_ids = TopicIds(partitions)
+        self.topic_ids = BrokerTopicLookup(partitions)
         self.offsets = self._internal(OFFSETS_TOPIC, settings.offsets_topic_partitions)
         self._legacy_values = any(directory.zookeeper_mode for directory in partitions.directories)
-        self.coordinator = Coordinator(
+        self.coordinator = GroupCoordinator(
             self.offsets, clock, limits=_group_limits(settings), legacy_values=self._legacy_values
         )
-        self.consumer_groups = ConsumerGroups(self.coordinator, self.topic_ids)
+        self.consumer_groups = ConsumerGroupManager(self.coordinator, self.topic_ids)
         self.expiry = self._expiry()
         self.exports = () if files is None else self._exports(registry, files)
 
-        self.producer_ids = ProducerIds(registry, clock, self._largest_producer_id)
+        self.producer_ids = ProducerIdManager(registry, clock, self._largest_producer_id)
         self.markers = self._markers()
         self.transactions = self._transactions()
 
-        self.behind: Behind[Late] = Behind(looker or InThread())
-        self.slow_disks = SlowDisks(partitions.homes, clock, settings.disk_slow_bytes, settings.disk_reserve_bytes)
+        self.deferred_appends: DeferredAppendQueue[DeferredResult] = DeferredAppendQueue(looker or ThreadValidator())
+        self.disk_throttle = DiskThrottle(
+            partitions.data_dirs, clock, settings.disk_slow_bytes, settings.disk_reserve_bytes
+        )
         self.produce = self._produce()
 
     def _housekeeping(self) -> Housekeeping:
@@ -115,14 +118,14 @@ class Parts:
             producer_expiry_ms=self.settings.transactions.producer_expiry_ms,
         )
 
-    def _cleaning(self, worker: Worker) -> Cleaning:
+    def _cleaning(self, worker: Worker) -> LogCleaner:
         cleaner = self.settings.cleaner
-        limits = CleaningLimits(
+        limits = CleanerLimits(
             memory_bytes=cleaner.memory_bytes,
             reserve_bytes=self.settings.disk_reserve_bytes,
             backoff_ms=cleaner.backoff_ms,
         )
-        return Cleaning(
+        return LogCleaner(
             self.partitions, worker, self.tier, self._clock, self.counters, limits, changed=self.housekeeping.appended
         )
 
@@ -134,7 +137,7 @@ class Parts:
             registry, super_users=access.super_users, allow_without=access.allow_without_acl, tell=self._denied
         )
 
-    def _denied(self, denied: Denied) -> None:
+    def _denied(self, denied: Denial) -> None:
         self.counters.denied += 1
         if self.audit is not None:
             self.audit.denied(denied)
@@ -151,21 +154,21 @@ class Parts:
             default_partitions=default_partitions,
         )
 
-    def _exports(self, registry: Registry, files: FilesTier) -> tuple[OffsetsExport | AccessExport, ...]:
+    def _exports(self, registry: Registry, files: MetadataBackupTier) -> tuple[OffsetBackup | AccessBackup, ...]:
         every_ms, enforced = self.settings.remote.groups_interval_ms, self.settings.access.authorizer
         return (
-            OffsetsExport(self.coordinator, self.offsets, files, every_ms),
-            AccessExport(registry, files, self._clock, every_ms, enforced=enforced),
+            OffsetBackup(self.coordinator, self.offsets, files, every_ms),
+            AccessBackup(registry, files, self._clock, every_ms, enforced=enforced),
         )
 
-    def _expiry(self) -> OffsetsExpiry:
+    def _expiry(self) -> OffsetExpiration:
         groups = self.settings.groups
-        return OffsetsExpiry(
+        return OffsetExpiration(
             self.coordinator, keep_ms=groups.retention_minutes * 60_000, every_ms=groups.expiry_check_ms
         )
 
-    def _markers(self) -> Markers:
-        return Markers(
+    def _markers(self) -> MarkerWriter:
+        return MarkerWriter(
             self.partitions,
             self.tier,
             self._clock,
@@ -174,9 +177,9 @@ class Parts:
             appended=self.housekeeping.appended,
         )
 
-    def _transactions(self) -> Transactions:
+    def _transactions(self) -> TransactionCoordinator:
         txn_settings = self.settings.transactions
-        return Transactions(
+        return TransactionCoordinator(
             self._internal(STATE_TOPIC, txn_settings.topic_partitions),
             self.markers,
             self._clock,
@@ -192,16 +195,16 @@ class Parts:
             broken=self.housekeeping.fail,
         )
 
-    def _produce(self) -> Produce:
-        return Produce(
+    def _produce(self) -> ProduceHandler:
+        return ProduceHandler(
             self.partitions,
             self.tier,
             self._clock,
             self.counters,
             self.commits,
-            self.behind,
+            self.deferred_appends,
             verifier=self.transactions,
-            appended=self.slow_disks.appended(self.housekeeping.appended),
+            appended=self.disk_throttle.wrap_append_callback(self.housekeeping.appended),
             authorizer=self.authorizer,
         )
 
@@ -215,15 +218,15 @@ class Parts:
         return max(ids, default=None)
 
 
-def _audit(settings: Settings, clock: Clock) -> Audit | None:
+def _audit(settings: Settings, clock: Clock) -> Auditor | None:
     """Return None if auditing is disabled. Raise StartRefused if the audit file cannot be opened."""
-    sinks: list[AuditFile | AuditLog] = [AuditLog()] if settings.access.audit_log else []
+    sinks: list[AuditFileSink | AuditLogSink] = [AuditLogSink()] if settings.access.audit_log else []
     if settings.access.audit_file is not None:
         try:
-            sinks.append(AuditFile(settings.access.audit_file))
+            sinks.append(AuditFileSink(settings.access.audit_file))
         except OSError as error:
             raise StartRefused(f"cannot open tierd.audit.file: {error}") from error
-    return Audit(sinks, clock) if sinks else None
+    return Auditor(sinks, clock) if sinks else None
 
 
 def _group_limits(settings: Settings) -> GroupLimits:

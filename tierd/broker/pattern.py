@@ -18,7 +18,7 @@ _MAX_MEMORY_BYTES: Final = 256 * 1024
 """Per compiled pattern, including its DFA cache. `re2.compile` keeps the 128 most recently used patterns."""
 
 
-class BadPattern(TierdError):
+class InvalidPattern(TierdError):
     """The pattern is not valid RE2 syntax, or it is too large."""
 
 
@@ -29,7 +29,7 @@ class Pattern:
         import re2  # Imported on first use, because most clients never send a pattern.
 
         if len(pattern) > MAX_PATTERN_CHARS:
-            raise BadPattern(f"the pattern has {len(pattern)} characters; the limit is {MAX_PATTERN_CHARS}")
+            raise InvalidPattern(f"the pattern has {len(pattern)} characters; the limit is {MAX_PATTERN_CHARS}")
         options = re2.Options()
         options.max_mem = _MAX_MEMORY_BYTES
         options.never_capture = True
@@ -40,9 +40,9 @@ class Pattern:
             reason = error.args[0]
             if isinstance(reason, bytes):
                 reason = reason.decode(errors="replace")
-            raise BadPattern(f"cannot compile {pattern!r}: {reason}") from error
+            raise InvalidPattern(f"cannot compile {pattern!r}: {reason}") from error
         if self._regex.programsize > _MAX_INSTRUCTIONS or self._regex.groups > _MAX_NAMED_GROUPS:
-            raise BadPattern(f"cannot compile {pattern!r}: pattern too large")
+            raise InvalidPattern(f"cannot compile {pattern!r}: pattern too large")
 
     def matches(self, text: str) -> bool:
         """Return whether the pattern matches all of *text*."""

@@ -6,8 +6,8 @@ from typing import Protocol
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.view import Claim, RemotePartition, RemoteStatus
 from tierd.storage.compaction.job import CleanedGroup, CleanJob, CleanReport
-from tierd.storage.look import Look, Verdict
-from tierd.storage.view import LogSlice, PartitionView, Seed, TimestampOffset
+from tierd.storage.look import RecordChecks, ValidationResult
+from tierd.storage.view import LogSeed, LogSlice, PartitionView, TimestampOffset
 
 
 class Worker(Protocol):
@@ -22,10 +22,10 @@ class Worker(Protocol):
     async def close(self) -> None: ...
 
 
-class Looker(Protocol):
+class BatchValidator(Protocol):
     """Validates the records of large batches off the event loop, normally in a worker process."""
 
-    async def look(self, batch: memoryview, look: Look) -> Verdict:
+    async def look(self, batch: memoryview, look: RecordChecks) -> ValidationResult:
         """Raise WorkerGone or another TierdError."""
 
     async def close(self) -> None: ...
@@ -54,7 +54,7 @@ class RemoteTier(Protocol):
     async def largest_timestamp(self, part: PartitionId, *, start: int, stop: int) -> TimestampOffset | None:
         """Return the first remote record that has the largest timestamp in [start, stop)."""
 
-    async def seed(self, part: PartitionId) -> Seed:
+    async def seed(self, part: PartitionId) -> LogSeed:
         """Return the producer snapshot and the leader epochs at the remote end offset."""
 
     async def publish_head(self, part: PartitionId) -> None:

@@ -6,7 +6,7 @@ from enum import StrEnum
 from itertools import chain
 
 from tierd.broker.partition import Partition
-from tierd.broker.partitions import Partitions
+from tierd.broker.partitions import PartitionManager
 from tierd.storage.directory import NO_TOPIC_ID
 from tierd.storage.gaps import Gap
 
@@ -16,7 +16,7 @@ _NO_ID = (
 )
 
 
-class Kind(StrEnum):
+class ProblemKind(StrEnum):
     """Each kind needs a different remedy. The values appear in JSON and in metric labels."""
 
     OFFLINE = "offline"
@@ -39,7 +39,7 @@ class Kind(StrEnum):
 class Problem:
     """One problem of one partition."""
 
-    kind: Kind
+    kind: ProblemKind
     where: str
     """The partition, or its directory if it has no topic id."""
     detail: str
@@ -52,7 +52,7 @@ class Problem:
         return f"{self.where}: {self.detail}"
 
 
-def problems(partitions: Partitions) -> list[Problem]:
+def list_problems(partitions: PartitionManager) -> list[Problem]:
     """Return all current problems. Fast and free of side effects. Event loop thread only."""
     now_ms = partitions.clock.monotonic_ms()
     served = (*partitions, *partitions.read_only)
@@ -66,31 +66,35 @@ def problems(partitions: Partitions) -> list[Problem]:
 def _partition_problems(partition: Partition, now_ms: int) -> Iterator[Problem]:
     local_log, name = partition.log, str(partition)
     if local_log.failed is not None:
-        yield Problem(Kind.FAILED, name, f"rejects writes: {local_log.failed}; restart tierd to recover the log")
+        yield Problem(ProblemKind.FAILED, name, f"rejects writes: {local_log.failed}; restart tierd to recover the log")
     if partition.unreadable is not None and partition.unreadable[0] >= local_log.log_start:
-        yield Problem(Kind.UNREADABLE, name, f"offset {partition.unreadable[0]}: {partition.unreadable[1]}")
-    yield from (Problem(Kind.UNREADABLE, name, load_error) for load_error in partition.unread)
+        yield Problem(ProblemKind.UNREADABLE, name, f"offset {partition.unreadable[0]}: {partition.unreadable[1]}")
+    yield from (Problem(ProblemKind.UNREADABLE, name, load_error) for load_error in partition.load_errors)
     yield from gap_problems(partition)
     for start, stop in partition.remote.lost if partition.remote is not None else ():
-        yield Problem(Kind.LOST_IN_BUCKET, name, _describe_remote_loss(start, stop, partition))
+        yield Problem(ProblemKind.LOST_IN_BUCKET, name, _describe_remote_loss(start, stop, partition))
     if partition.remote is not None and (reason := partition.remote.rotten_head) is not None:
-        yield Problem(Kind.ROTTEN_HEAD, name, f"its head in the bucket cannot be read: {reason}; it will be rewritten")
-    if partition.reads_refused(now_ms):
-        yield Problem(Kind.REFUSED, name, "remote reads have gone unanswered for 30 s, so fetches return an error")
+        yield Problem(
+            ProblemKind.ROTTEN_HEAD, name, f"its head in the bucket cannot be read: {reason}; it will be rewritten"
+        )
+    if partition.is_remote_unavailable(now_ms):
+        yield Problem(
+            ProblemKind.REFUSED, name, "remote reads have gone unanswered for 30 s, so fetches return an error"
+        )
     if (reason := local_log.compaction.problem) is not None:
-        yield Problem(Kind.UNCLEANABLE, name, f"compaction failed: {reason}")
+        yield Problem(ProblemKind.UNCLEANABLE, name, f"compaction failed: {reason}")
 
 
 def gap_problems(partition: Partition) -> Iterator[Problem]:
     """Yield the problems for offsets that are missing from the local log."""
     found = partition.log.found_gaps
-    for start, stop in lost_for_good(partition.log.gaps, found):
-        yield Problem(Kind.LOST, str(partition), lost_offsets(start, stop))
+    for start, stop in permanent_gaps(partition.log.gaps, found):
+        yield Problem(ProblemKind.LOST, str(partition), describe_lost_offsets(start, stop))
     for start, stop in found:
-        yield Problem(Kind.UNDECIDED, str(partition), _describe_unresolved(start, stop, partition))
+        yield Problem(ProblemKind.UNDECIDED, str(partition), _describe_unresolved(start, stop, partition))
 
 
-def lost_for_good(gaps: Iterable[Gap], found: Iterable[Gap]) -> Iterator[Gap]:
+def permanent_gaps(gaps: Iterable[Gap], found: Iterable[Gap]) -> Iterator[Gap]:
     """Yield *gaps* without the unresolved gaps *found*, which the bucket may still have."""
     for start, stop in gaps:
         for begin, end in sorted(found):
@@ -119,7 +123,7 @@ def _describe_unresolved(start: int, stop: int, partition: Partition) -> str:
     return f"{reason}; they will be copied again if they are intact on the disk"
 
 
-def lost_offsets(start: int, stop: int) -> str:
+def describe_lost_offsets(start: int, stop: int) -> str:
     return f"offsets {start} to {stop - 1} are lost"
 
 
@@ -127,21 +131,21 @@ def _describe_remote_loss(start: int, stop: int, partition: Partition) -> str:
     if partition.log.may_lag and partition.log.remote_end(start, committed=False) == start:
         return f"offsets {start} to {stop - 1} are not in the bucket: consumers wait there until `tierd gaps accept`"
     if partition.archived:
-        return f"{lost_offsets(start, stop)} in the bucket: consumers skip them"
+        return f"{describe_lost_offsets(start, stop)} in the bucket: consumers skip them"
     on_disk = start >= partition.log.local_start
     outcome = "they will be copied again from the disk" if on_disk else "the disk does not have them either"
     return f"offsets {start} to {stop - 1} were copied but are now missing or damaged in the bucket: {outcome}"
 
 
-def _availability_problems(partitions: Partitions) -> Iterator[Problem]:
+def _availability_problems(partitions: PartitionManager) -> Iterator[Problem]:
     for topic in partitions.topics():
         for number, outage in topic.offline.items():
-            yield Problem(Kind.OFFLINE, f"{topic.name}-{number}", f"is offline: {outage.reason}")
+            yield Problem(ProblemKind.OFFLINE, f"{topic.name}-{number}", f"is offline: {outage.reason}")
     for part in partitions.waiting:
         if (partition := partitions.by_id(part)) is not None:
-            yield Problem(Kind.WAITING, str(partition), "rejects writes until the bucket is reachable")
+            yield Problem(ProblemKind.WAITING, str(partition), "rejects writes until the bucket is reachable")
     for directory in partitions.directories:
         for name, path in directory.unidentified.items():
             served = partitions.get(name.topic, name.partition)
             opened = served is not None and served.log.directory == path
-            yield Problem(Kind.UNIDENTIFIED, str(path), f"{'read-only' if opened else 'not opened'}: {_NO_ID}")
+            yield Problem(ProblemKind.UNIDENTIFIED, str(path), f"{'read-only' if opened else 'not opened'}: {_NO_ID}")

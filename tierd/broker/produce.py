@@ -12,27 +12,33 @@ from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
 from tierd.base.ids import TopicPartition
 from tierd.base.session import Session
-from tierd.broker.commits import Commits
-from tierd.broker.connection import Answer
+from tierd.broker.commits import GroupCommitter
+from tierd.broker.connection import HandlerResult
 from tierd.broker.counters import Counters
-from tierd.broker.error_map import refused
-from tierd.broker.looking import Behind, TooMuchWaits
+from tierd.broker.error_map import produce_error_row
+from tierd.broker.looking import AppendQueueFull, DeferredAppendQueue
 from tierd.broker.partition import Partition
-from tierd.broker.partitions import Partitions
+from tierd.broker.partitions import PartitionManager
 from tierd.broker.ports import RemoteTier
-from tierd.broker.produce_gate import ProduceGate, Refusals
-from tierd.broker.produce_work import Answers, Late, Work
+from tierd.broker.produce_gate import PartitionErrors, TransactionCheck
+from tierd.broker.produce_work import DeferredResult, ProduceContext, TopicResponses
 from tierd.broker.security.authorizer import Authorizer
-from tierd.broker.security.guard_produce import denials, may_write, without
-from tierd.broker.transactions.ports import Question, Verifier
+from tierd.broker.security.guard_produce import denied_partitions, may_write, without_denied
+from tierd.broker.transactions.ports import TransactionVerifier, VerificationQuery
 from tierd.remote.view import ClaimState
 from tierd.storage.errors import AppendRefused, TransactionRefused
-from tierd.storage.look import LongLook, Look, Looking, look_briefly
+from tierd.storage.look import RecordChecks, RecordValidator, ValidationDeferred, validate_records_inline
 from tierd.wire.api import PRODUCE_SERVED_FROM
 from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader, parse_request_header
-from tierd.wire.produce import PartitionProduced, ProduceRequest, decode_produce, keyed, repeats
-from tierd.wire.produce_shape import ProduceShapes
+from tierd.wire.produce import (
+    PartitionProduced,
+    ProduceRequest,
+    decode_produce,
+    has_duplicate_partitions,
+    key_by_topic_id,
+)
+from tierd.wire.produce_shape import ProduceTemplateCache
 
 log = logging.getLogger(__name__)
 
@@ -50,19 +56,19 @@ _ERROR_MESSAGES = {
 }
 
 
-class Produce:
+class ProduceHandler:
     """Event loop thread only."""
 
     def __init__(
         self,
-        partitions: Partitions,
+        partitions: PartitionManager,
         tier: RemoteTier | None,
         clock: Clock,
         counters: Counters,
-        commits: Commits,
-        deferred_appends: Behind[Late],
+        commits: GroupCommitter,
+        deferred_appends: DeferredAppendQueue[DeferredResult],
         *,
-        verifier: Verifier,
+        verifier: TransactionVerifier,
         appended: Callable[[Partition], None],
         authorizer: Authorizer | None = None,
     ) -> None:
@@ -73,7 +79,7 @@ class Produce:
         self._tier = tier
         self._appended = appended
         self._commits = commits
-        self._txn_check = ProduceGate(partitions, verifier)
+        self._txn_check = TransactionCheck(partitions, verifier)
         self._deferred_appends = deferred_appends
 
     def __call__(
@@ -81,19 +87,19 @@ class Produce:
         header: RequestHeader,
         frame: memoryview,
         position: int,
-        shapes: ProduceShapes,
+        shapes: ProduceTemplateCache,
         hold_frame: Callable[[], None],
-    ) -> Answer:
+    ) -> HandlerResult:
         """Append the batches and respond. With acks=0, return None, or raise CloseQuietly on failure.
 
         Call *hold_frame* if the frame must stay valid until the response is ready.
         """
         request = decode_produce(frame, position, header.version, self._partitions.names)
         shapes.learn(frame, header, request)
-        denied = {} if self._authorizer is None else denials(self._authorizer.asking(header), request)
+        denied = {} if self._authorizer is None else denied_partitions(self._authorizer.for_request(header), request)
         if request.transactional_id is None:
             return self._append_all(header, request, denied)
-        query, errors = self._txn_check.question(without(request, denied), header.version)
+        query, errors = self._txn_check.prepare(without_denied(request, denied), header.version)
         if denied:
             errors = {**errors, **denied}
         if query is None:
@@ -102,18 +108,18 @@ class Produce:
         return self._verify_and_append(header, request, query, errors)
 
     async def _verify_and_append(
-        self, header: RequestHeader, request: ProduceRequest, query: Question, errors: Refusals
+        self, header: RequestHeader, request: ProduceRequest, query: VerificationQuery, errors: PartitionErrors
     ) -> bytes | None:
-        found = await self._txn_check.ask(query, header.version)
+        found = await self._txn_check.verify(query, header.version)
         answer = self._append_all(header, request, {**errors, **found})
         return answer if answer is None or isinstance(answer, bytes) else await answer
 
     def _append_all(
-        self, header: RequestHeader, request: ProduceRequest, errors: Refusals
+        self, header: RequestHeader, request: ProduceRequest, errors: PartitionErrors
     ) -> bytes | Coroutine[Any, Any, bytes | None] | None:
-        context = Work(header.version, request.acks, request.transactional_id, self._clock.now_ms())
+        context = ProduceContext(header.version, request.acks, request.transactional_id, self._clock.now_ms())
         request_error = self._request_error(context)
-        if request_error is None and repeats(request):
+        if request_error is None and has_duplicate_partitions(request):
             request_error = ErrorCode.INVALID_REQUEST  # Otherwise a dropped duplicate could appear acknowledged.
         topics: list[tuple[str, list[PartitionProduced]]] = []
         for name, batches in request.topics:
@@ -130,18 +136,18 @@ class Produce:
                     row = self._append(context, name, index, records)
                 rows.append(row)
             topics.append((name, rows))
-        responses = topics if request.ids is None else keyed(request, topics)
+        responses = topics if request.ids is None else key_by_topic_id(request, topics)
         return self._respond(context, header.correlation_id, responses)
 
     def _respond(
-        self, context: Work, correlation_id: int, responses: Answers
+        self, context: ProduceContext, correlation_id: int, responses: TopicResponses
     ) -> bytes | Coroutine[Any, Any, bytes | None] | None:
-        if context.waits or context.late:
-            return context.answered(correlation_id, responses)
-        return context.answer(correlation_id, responses)
+        if context.pending_flushes or context.deferred:
+            return context.respond_when_done(correlation_id, responses)
+        return context.respond(correlation_id, responses)
 
-    def again(
-        self, frame: memoryview, shapes: ProduceShapes, session: Session
+    def try_fast_path(
+        self, frame: memoryview, shapes: ProduceTemplateCache, session: Session
     ) -> bytes | Coroutine[Any, Any, bytes | None] | None:
         """Handle a request with a layout that this connection has used before; None if it needs the normal path."""
         found = shapes.match(frame)
@@ -151,13 +157,13 @@ class Produce:
         topic, name = shape.topic, shape.transactional_id
         if shape.topic_id is not None and self._partitions.names.get(shape.topic_id) != topic:
             return None
-        if self._authorizer is not None and not may_write(self._authorizer.rights(session), shape):
+        if self._authorizer is not None and not may_write(self._authorizer.permissions(session), shape):
             return None
-        if name is not None and not self._txn_check.goes_on(topic, shape.partition, records):
+        if name is not None and not self._txn_check.is_in_open_transaction(topic, shape.partition, records):
             return None
-        context = Work(frame[3], shape.acks, name, self._clock.now_ms())
+        context = ProduceContext(frame[3], shape.acks, name, self._clock.now_ms())
         row = self._append(context, topic, shape.partition, records)
-        if row.error or row.base_offset is None or row.log_start is None or context.waits:
+        if row.error or row.base_offset is None or row.log_start is None or context.pending_flushes:
             header, _ = parse_request_header(frame)
             return self._respond(context, header.correlation_id, [(shape.topic_id or topic, [row])])
         return shape.answer(frame, row.base_offset, row.log_append_time_ms, row.log_start)
@@ -166,17 +172,17 @@ class Produce:
     def _claim_lost(self) -> bool:
         return self._tier is not None and self._tier.claim.state is ClaimState.LOST
 
-    def _request_error(self, context: Work) -> ErrorCode | None:
+    def _request_error(self, context: ProduceContext) -> ErrorCode | None:
         if context.version < PRODUCE_SERVED_FROM:
             return ErrorCode.UNSUPPORTED_VERSION
         if context.acks not in _ACKS:
             return ErrorCode.INVALID_REQUIRED_ACKS
         return ErrorCode.KAFKA_STORAGE_ERROR if self._claim_lost else None
 
-    def _append(self, context: Work, topic: str, index: int, records: memoryview | None) -> PartitionProduced:
+    def _append(self, context: ProduceContext, topic: str, index: int, records: memoryview | None) -> PartitionProduced:
         partition = self._partitions.get(topic, index)
         if partition is None:
-            return PartitionProduced(index, self._partitions.missing(topic, index))
+            return PartitionProduced(index, self._partitions.missing_error(topic, index))
         if partition.archived:  # Clients do not retry this error, so their writes to other topics continue.
             return PartitionProduced(index, ErrorCode.TOPIC_AUTHORIZATION_FAILED, message=partition.log.read_only)
         if partition.internal:
@@ -188,58 +194,64 @@ class Produce:
         if partition in self._deferred_appends.last:
             return self._defer(context, partition, records, None)
         try:
-            return self._write(context, partition, records, look_briefly)
-        except LongLook as error:
+            return self._write(context, partition, records, validate_records_inline)
+        except ValidationDeferred as error:
             return self._defer(context, partition, records, error.look)
 
-    def _defer(self, context: Work, partition: Partition, records: memoryview, rules: Look | None) -> PartitionProduced:
+    def _defer(
+        self, context: ProduceContext, partition: Partition, records: memoryview, rules: RecordChecks | None
+    ) -> PartitionProduced:
         """Queue the batch for a deferred append, and return a placeholder for its response entry."""
         topic, index = partition.name.topic, partition.name.partition
 
-        async def append(batch: memoryview, looking: Looking) -> Late:
+        async def append(batch: memoryview, looking: RecordValidator) -> DeferredResult:
             if context.transactional_id is not None:
                 # The transaction may have ended meanwhile. Nothing is awaited between this check and the append.
-                error_code = await self._txn_check.refusal(
+                error_code = await self._txn_check.check_batch(
                     context.transactional_id, topic, index, batch, context.version
                 )
                 if error_code is not None:
                     return PartitionProduced(index, error_code, message=_ERROR_MESSAGES.get(error_code)), []
             if self._partitions.get(topic, index) is not partition:
-                return PartitionProduced(index, self._partitions.missing(topic, index)), []
+                return PartitionProduced(index, self._partitions.missing_error(topic, index)), []
             if self._claim_lost:
                 return PartitionProduced(index, ErrorCode.KAFKA_STORAGE_ERROR), []
-            forked = context.apart
+            forked = context.fork
             row = self._write(forked, partition, batch, looking)
-            return row, [committed for _, committed in forked.waits]
+            return row, [committed for _, committed in forked.pending_flushes]
 
         try:
             deferred = self._deferred_appends.put(partition, records, rules, append)
-        except TooMuchWaits as error:
+        except AppendQueueFull as error:
             return PartitionProduced(index, ErrorCode.KAFKA_STORAGE_ERROR, message=str(error))
         row = PartitionProduced(index)
-        context.puts_off(row, deferred)
+        context.add_deferred(row, deferred)
         return row
 
-    def _write(self, context: Work, partition: Partition, records: memoryview, looking: Looking) -> PartitionProduced:
+    def _write(
+        self, context: ProduceContext, partition: Partition, records: memoryview, looking: RecordValidator
+    ) -> PartitionProduced:
         """Append now. An exception that requests a slow validation propagates; other errors become error entries."""
         local_log, index, transactional = partition.log, partition.id.partition, context.transactional_id is not None
         try:
             done = local_log.append(records, now_ms=context.now_ms, in_transaction=transactional, looking=looking)
-        except LongLook:
+        except ValidationDeferred:
             raise
         except TransactionRefused as error:
             # As in Kafka, a transactional batch without a transactional id is an authorization failure.
             code = ErrorCode.INVALID_RECORD if transactional else ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
             return PartitionProduced(index, code, message=str(error))
         except AppendRefused as error:
-            return refused(index, error, local_log.log_start)
+            return produce_error_row(index, error, local_log.log_start)
         except (TierdError, OSError) as error:
-            return PartitionProduced(index, self._partitions.met(partition, error, "append failed"), message=str(error))
+            return PartitionProduced(
+                index, self._partitions.handle_error(partition, error, "append failed"), message=str(error)
+            )
         self._counters.produced_bytes += len(records)
         self._appended(partition)
         row = PartitionProduced(index, 0, done.first_offset, done.log_append_time_ms, local_log.log_start)
         if local_log.commits and local_log.commit_due:
-            context.waits_for(row, self._commits.wait(partition), always=local_log.settings.flush_messages is not None)
+            context.add_flush(row, self._commits.wait(partition), always=local_log.settings.flush_messages is not None)
         return row
 
 

@@ -8,9 +8,9 @@ import struct
 from collections.abc import Iterator, Mapping
 
 from tierd.base.ids import TopicPartition
-from tierd.broker.partitions import Partitions
-from tierd.broker.transactions.codes import told
-from tierd.broker.transactions.ports import Question, Verifier
+from tierd.broker.partitions import PartitionManager
+from tierd.broker.transactions.codes import translate_error
+from tierd.broker.transactions.ports import TransactionVerifier, VerificationQuery
 from tierd.storage.header import ATTRIBUTES_AT, HEADER_BYTES, TRANSACTIONAL
 from tierd.storage.log import Log
 from tierd.wire.api import ApiKey
@@ -21,17 +21,17 @@ _ADDS_PARTITIONS_FROM = 12
 _PRODUCER = struct.Struct(">qhi")  # id, epoch, base sequence
 _PRODUCER_AT = 43
 
-Refusals = Mapping[TopicPartition, ErrorCode]
+PartitionErrors = Mapping[TopicPartition, ErrorCode]
 
 
-class ProduceGate:
+class TransactionCheck:
     """Event loop thread only."""
 
-    def __init__(self, partitions: Partitions, verifier: Verifier) -> None:
+    def __init__(self, partitions: PartitionManager, verifier: TransactionVerifier) -> None:
         self._partitions = partitions
         self._verifier = verifier
 
-    def question(self, request: ProduceRequest, version: int) -> tuple[Question | None, Refusals]:
+    def prepare(self, request: ProduceRequest, version: int) -> tuple[VerificationQuery | None, PartitionErrors]:
         """Return the query for the coordinator, if one is needed, and the errors that are known without it."""
         assert request.transactional_id is not None
         producers: set[tuple[int, int]] = set()
@@ -51,10 +51,10 @@ class ProduceGate:
             return None, dict.fromkeys(names, ErrorCode.INVALID_PRODUCER_ID_MAPPING)
         if not to_verify:
             return None, errors
-        question = Question(request.transactional_id, *producers.pop(), tuple(to_verify))
+        question = VerificationQuery(request.transactional_id, *producers.pop(), tuple(to_verify))
         return None if self._verifier.covers(question) else question, errors
 
-    def goes_on(self, topic: str, index: int, batch: memoryview) -> bool:
+    def is_in_open_transaction(self, topic: str, index: int, batch: memoryview) -> bool:
         """Return whether the partition already knows the batch's transaction, so that no check is needed."""
         partition = self._partitions.get(topic, index)
         if partition is None or len(batch) < HEADER_BYTES or not batch[ATTRIBUTES_AT + 1] & TRANSACTIONAL:
@@ -62,19 +62,19 @@ class ProduceGate:
         producer_id, epoch, _ = _PRODUCER.unpack_from(batch, _PRODUCER_AT)
         return partition.log.in_transaction(producer_id, epoch)
 
-    async def ask(self, question: Question, version: int) -> Refusals:
+    async def verify(self, question: VerificationQuery, version: int) -> PartitionErrors:
         """Return the partitions that must be rejected. The others may be appended to until the next await."""
         found = await self._verifier.verify(question, add=version >= _ADDS_PARTITIONS_FROM)
-        return {name: told(error, ApiKey.PRODUCE, version) for name, error in found.items()}
+        return {name: translate_error(error, ApiKey.PRODUCE, version) for name, error in found.items()}
 
-    async def refusal(
+    async def check_batch(
         self, transactional_id: str, topic: str, index: int, batch: memoryview, version: int
     ) -> ErrorCode | None:
         """Return the error code for one batch, or None if it may be appended before the next await."""
         request = ProduceRequest(transactional_id, 0, 0, [(topic, [(index, batch)])])
-        question, errors = self.question(request, version)
+        question, errors = self.prepare(request, version)
         if question is not None:
-            errors = {**errors, **await self.ask(question, version)}
+            errors = {**errors, **await self.verify(question, version)}
         return errors.get(TopicPartition(topic, index))
 
     def _transactional(self, request: ProduceRequest) -> Iterator[tuple[TopicPartition, Log, tuple[int, int, int]]]:

@@ -9,24 +9,24 @@ from collections.abc import Sequence
 
 from tierd.base.errors import TierdError
 from tierd.broker.connection import CloseQuietly
-from tierd.broker.error_map import code_of
+from tierd.broker.error_map import error_code_for
 from tierd.storage.errors import StorageFailed
 from tierd.wire.primitives import TopicKey
 from tierd.wire.produce import PartitionProduced, encode_produce_response
 
-Answers = Sequence[tuple[TopicKey, list[PartitionProduced]]]
+TopicResponses = Sequence[tuple[TopicKey, list[PartitionProduced]]]
 Committed = asyncio.Future[None]
 """Completes when the append is durable."""
-Late = tuple[PartitionProduced, list[Committed]]
+DeferredResult = tuple[PartitionProduced, list[Committed]]
 """The response entry of a deferred append, and the flushes that it still waits for."""
 
 _ACKS_ALL = -1
 
 
-class Work:
+class ProduceContext:
     """The parameters of one Produce request and what its response waits for. Created per request, on the hot path."""
 
-    __slots__ = ("acks", "late", "now_ms", "transactional_id", "version", "waits")
+    __slots__ = ("acks", "deferred", "now_ms", "pending_flushes", "transactional_id", "version")
 
     def __init__(self, version: int, acks: int, transactional_id: str | None, now_ms: int) -> None:
         self.version = version
@@ -34,44 +34,44 @@ class Work:
         self.transactional_id = transactional_id
         self.now_ms = now_ms
         """Wall clock."""
-        self.waits: Sequence[tuple[PartitionProduced, Committed]] = ()
+        self.pending_flushes: Sequence[tuple[PartitionProduced, Committed]] = ()
         """Response entries whose batches must be durable before the response is sent."""
-        self.late: Sequence[tuple[PartitionProduced, asyncio.Future[Late]]] = ()
+        self.deferred: Sequence[tuple[PartitionProduced, asyncio.Future[DeferredResult]]] = ()
         """Placeholder entries, with the deferred appends that will replace them."""
 
     @property
-    def apart(self) -> "Work":
+    def fork(self) -> "ProduceContext":
         """A copy for a deferred append, which collects its own pending flushes."""
-        return Work(self.version, self.acks, self.transactional_id, self.now_ms)
+        return ProduceContext(self.version, self.acks, self.transactional_id, self.now_ms)
 
-    def waits_for(self, row: PartitionProduced, committed: Committed, *, always: bool) -> None:
+    def add_flush(self, row: PartitionProduced, committed: Committed, *, always: bool) -> None:
         """Wait for *committed* if acks=all, or if acks=1 and *always* is set."""
         if self.acks == _ACKS_ALL or (self.acks and always):
-            self.waits = [*self.waits, (row, committed)]
+            self.pending_flushes = [*self.pending_flushes, (row, committed)]
 
-    def puts_off(self, row: PartitionProduced, late: asyncio.Future[Late]) -> None:
-        self.late = [*self.late, (row, late)]
+    def add_deferred(self, row: PartitionProduced, late: asyncio.Future[DeferredResult]) -> None:
+        self.deferred = [*self.deferred, (row, late)]
 
-    async def answered(self, correlation_id: int, topics: Answers) -> bytes | None:
+    async def respond_when_done(self, correlation_id: int, topics: TopicResponses) -> bytes | None:
         """Respond after all appends and flushes. A batch whose append or flush failed gets an error entry."""
         final: dict[int, PartitionProduced] = {}
-        waits = [*self.waits]
-        for row, future in self.late:
+        waits = [*self.pending_flushes]
+        for row, future in self.deferred:
             try:
                 final[id(row)], flushes = await future
                 waits += [(row, committed) for committed in flushes]
             except (TierdError, OSError) as error:
-                final[id(row)] = PartitionProduced(row.partition, code_of(error), message=str(error))
+                final[id(row)] = PartitionProduced(row.partition, error_code_for(error), message=str(error))
         for row, committed in waits:
             try:
                 await committed
             except StorageFailed as error:
-                final[id(row)] = PartitionProduced(row.partition, code_of(error), message=str(error))
+                final[id(row)] = PartitionProduced(row.partition, error_code_for(error), message=str(error))
         if final:
             topics = [(name, [final.get(id(row), row) for row in rows]) for name, rows in topics]
-        return self.answer(correlation_id, topics)
+        return self.respond(correlation_id, topics)
 
-    def answer(self, correlation_id: int, topics: Answers) -> bytes | None:
+    def respond(self, correlation_id: int, topics: TopicResponses) -> bytes | None:
         """Encode the response. With acks=0, return None, or raise CloseQuietly on failure."""
         if self.acks == 0:
             if any(row.error for _, rows in topics for row in rows):

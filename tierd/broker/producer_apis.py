@@ -4,11 +4,11 @@ from collections.abc import Iterable
 from typing import Any
 
 from tierd.base.ids import TopicPartition
-from tierd.broker.markers import Markers
-from tierd.broker.partitions import Partitions
+from tierd.broker.markers import MarkerWriter
+from tierd.broker.partitions import PartitionManager
 from tierd.broker.transactions.ports import Marker
-from tierd.broker.turns import in_turns
-from tierd.config.topic_names import problem
+from tierd.broker.turns import iter_yielding
+from tierd.config.topic_names import find_name_error
 from tierd.storage.snapshot import ProducerEntry
 from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader
@@ -24,7 +24,7 @@ _BUMPS_EPOCH_FROM = 2
 class WriteTxnMarkers:
     """Writes the markers that an admin client requests."""
 
-    def __init__(self, markers: Markers) -> None:
+    def __init__(self, markers: MarkerWriter) -> None:
         self._markers = markers
 
     async def __call__(self, header: RequestHeader, request: Any) -> Fields:
@@ -37,7 +37,7 @@ class WriteTxnMarkers:
             marker.producer_epoch,
             marker.coordinator_epoch,
             marker.transaction_result,
-            raised=getattr(marker, "transaction_version", 0) >= _BUMPS_EPOCH_FROM,
+            epoch_bumped=getattr(marker, "transaction_version", 0) >= _BUMPS_EPOCH_FROM,
         )
         codes = await self._markers.write(end, partitions)
         topics = [
@@ -56,22 +56,22 @@ class WriteTxnMarkers:
 class DescribeProducers:
     """Lists the active producers of partitions. A partition that is requested more than once is returned once."""
 
-    def __init__(self, partitions: Partitions) -> None:
+    def __init__(self, partitions: PartitionManager) -> None:
         self._partitions = partitions
 
     async def __call__(self, header: RequestHeader, request: Any) -> Fields:
         topics = []
         for topic in request.topics:
-            indexes = in_turns(dict.fromkeys(topic.partition_indexes), _PARTITIONS_PER_YIELD)
+            indexes = iter_yielding(dict.fromkeys(topic.partition_indexes), _PARTITIONS_PER_YIELD)
             topics.append({"name": topic.name, "partitions": [self._describe(topic.name, n) async for n in indexes]})
         return {"topics": topics}
 
     def _describe(self, topic: str, index: int) -> Fields:
-        if (reason := problem(topic)) is not None:
+        if (reason := find_name_error(topic)) is not None:
             return _row(index, ErrorCode.INVALID_TOPIC_EXCEPTION, reason)
         partition = self._partitions.get(topic, index)
         if partition is None:
-            return _row(index, self._partitions.missing(topic, index))
+            return _row(index, self._partitions.missing_error(topic, index))
         return _row(index, ErrorCode.NONE, None, map(_producer_row, partition.log.producers))
 
 

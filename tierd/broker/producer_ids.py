@@ -13,7 +13,7 @@ from tierd.base.clock import Clock
 from tierd.base.errors import DiskFull
 from tierd.broker.registry import Registry
 
-BLOCK = 1000
+BLOCK_SIZE = 1000
 _PREFETCH_THRESHOLD = 100
 """When fewer ids than this remain, `prefetch` allocates the next block."""
 _KEY = "producer.ids.next"
@@ -22,7 +22,7 @@ _MARGIN_MS = 3_600_000
 """Corresponds to 236 billion ids, more than one run issues."""
 
 
-def stay_above(registry: Registry, started_ms: int) -> None:
+def skip_earlier_ids(registry: Registry, started_ms: int) -> None:
     """Skip the ids of an earlier run that started at *started_ms* by its own host's clock. That run's registry is lost,
     and this host's clock may be behind. Raise DiskFull or OSError on failure."""
     min_id = (started_ms + _MARGIN_MS) << _TIME_SHIFT
@@ -30,7 +30,7 @@ def stay_above(registry: Registry, started_ms: int) -> None:
         registry.put(_KEY, str(min_id))
 
 
-class ProducerIds:
+class ProducerIdManager:
     """Issues producer ids from blocks reserved in the registry. Event loop thread only."""
 
     def __init__(self, registry: Registry, clock: Clock, largest_seen: Callable[[], int | None]) -> None:
@@ -42,7 +42,7 @@ class ProducerIds:
         self._fetching = asyncio.Lock()
         self._persisting = threading.Lock()
 
-    async def ready(self) -> None:
+    async def prefetch(self) -> None:
         """Reserve a block off the event loop if needed, so that `next_id` does not block on the disk."""
         if self._stop - self._next < _PREFETCH_THRESHOLD:
             async with self._fetching:
@@ -68,11 +68,11 @@ class ProducerIds:
         """Reserve a block in the registry and return its first id. Thread-safe."""
         with self._persisting:
             start = max(int(self._registry.get(_KEY) or 0), min_id)
-            self._registry.put(_KEY, str(start + BLOCK))
+            self._registry.put(_KEY, str(start + BLOCK_SIZE))
             return start
 
     def _use_block(self, start: int) -> None:
         """Extend the current block if the new one is adjacent; otherwise discard its remaining ids."""
         if start != self._stop:
             self._next = start
-        self._stop = start + BLOCK
+        self._stop = start + BLOCK_SIZE

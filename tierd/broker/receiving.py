@@ -9,37 +9,37 @@ import termios
 from enum import Enum, auto
 from typing import Generic
 
-from tierd.broker.room import Room, Who
-from tierd.wire.frame import FIRST_BYTES, FrameBuffer
+from tierd.broker.room import Owner, RequestMemoryPool
+from tierd.wire.frame import INITIAL_CAPACITY_BYTES, FrameBuffer
 
 SMALL_BYTES = 64 * 1024
 """A request up to this size needs no pool memory once it has fully arrived, because it is handled without yielding."""
 _ESTABLISHED, _CLOSED = 1, 7  # tcpi_state
 
 
-class Got(Enum):
+class ReceiveResult(Enum):
     SOME = auto()
     FULL = auto()
     """The buffer was filled, so more data is probably waiting."""
     NOTHING = auto()
     END = auto()
     """End of stream, or a connection error."""
-    NO_ROOM = auto()
+    NO_MEMORY = auto()
     """Stop reading until `resume`."""
-    REST_WAITED_FOR = auto()
+    AWAITING_REST = auto()
     """Keep polling: the socket becomes readable when the rest of the request has arrived (SO_RCVLOWAT)."""
     MUST_SEND = auto()
     """TLS must send before it can receive more."""
 
 
-class Incoming(Generic[Who]):
+class Receiver(Generic[Owner]):
     """Event loop thread only. The type parameter identifies the connection in the memory pool."""
 
-    hidden = False
+    has_buffered_input = False
     """Whether input is buffered in user space, where it triggers no socket event."""
     __slots__ = ("_capacity", "_owner", "_pool", "_reserved", "_sock", "_waits_for_rest", "frames", "received_bytes")
 
-    def __init__(self, sock: socket.socket, max_frame_bytes: int, pool: Room[Who], owner: Who) -> None:
+    def __init__(self, sock: socket.socket, max_frame_bytes: int, pool: RequestMemoryPool[Owner], owner: Owner) -> None:
         self._sock = sock
         self._pool = pool
         self._owner = owner
@@ -49,7 +49,7 @@ class Incoming(Generic[Who]):
         self._reserved = False  # Memory is reserved for the whole current request.
         self._waits_for_rest = False
 
-    def receive(self) -> Got:
+    def receive(self) -> ReceiveResult:
         """Read the available bytes. The caller then takes the frames and calls `update_reservation`."""
         frames = self.frames
         if frames.wanted_bytes > self._capacity and not self._may_grow():
@@ -58,16 +58,16 @@ class Incoming(Generic[Who]):
         try:
             got = self._sock.recv_into(space)
         except (BlockingIOError, InterruptedError):
-            return Got.NOTHING
+            return ReceiveResult.NOTHING
         except OSError:
-            return Got.END
+            return ReceiveResult.END
         if got == 0:
-            return Got.END
+            return ReceiveResult.END
         self.received_bytes += got
         frames.received(got)
-        return Got.FULL if got == len(space) else Got.SOME
+        return ReceiveResult.FULL if got == len(space) else ReceiveResult.SOME
 
-    def settle(self) -> bool:
+    def update_reservation(self) -> bool:
         """Report the buffer size to the pool after the frames were taken. Return whether memory may have been freed.
 
         When a reserved request is finished, the buffer shrinks to the bytes that followed it.
@@ -81,7 +81,7 @@ class Incoming(Generic[Who]):
         self._capacity = frames.capacity_bytes
         if self._reserved:
             return False
-        self._pool.settle(self._owner, self._capacity)
+        self._pool.resize(self._owner, self._capacity)
         return True
 
     def trim(self) -> bool:
@@ -89,7 +89,7 @@ class Incoming(Generic[Who]):
         if self.frames.pending_bytes:
             return False
         self.frames.release_idle()
-        return self.settle()
+        return self.update_reservation()
 
     def resume(self) -> None:
         """Restore normal reading after memory was granted."""
@@ -102,7 +102,7 @@ class Incoming(Generic[Who]):
         """Bytes in the kernel's socket buffer."""
         return int.from_bytes(fcntl.ioctl(self._sock, termios.FIONREAD, bytes(4)), "little")
 
-    def peer_left(self, *, waits_for_answer: bool) -> bool:
+    def has_peer_closed(self, *, waits_for_answer: bool) -> bool:
         """Return whether the peer reset the connection, or closed it in mid-request or while a response is due."""
         state = self._sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0]
         if state == _ESTABLISHED:
@@ -123,25 +123,25 @@ class Incoming(Generic[Who]):
     def _may_grow(self) -> bool:
         frames, pool = self.frames, self._pool
         wanted, needed = frames.wanted_bytes, frames.needed_bytes
-        if wanted <= FIRST_BYTES:
+        if wanted <= INITIAL_CAPACITY_BYTES:
             return True
         if needed == 0:
-            if not pool.like(self._owner, wanted):
+            if not pool.try_grow_optional(self._owner, wanted):
                 frames.stay()
             return True
         if not pool.grow(self._owner, wanted, needed):
             if not self._is_whole(needed):
                 return False
             pool.lend(self._owner, needed)
-        if pool.seated(self._owner):
+        if pool.has_reservation(self._owner):
             self._reserved = True
             frames.take_whole()
         self.resume()
         return True
 
-    def _wait_for_memory(self) -> Got:
+    def _wait_for_memory(self) -> ReceiveResult:
         if self.frames.needed_bytes <= SMALL_BYTES and not self._waits_for_rest:
             self._waits_for_rest = True
             self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, self._rest_bytes)
-            return Got.REST_WAITED_FOR
-        return Got.END if self.peer_left(waits_for_answer=False) else Got.NO_ROOM
+            return ReceiveResult.AWAITING_REST
+        return ReceiveResult.END if self.has_peer_closed(waits_for_answer=False) else ReceiveResult.NO_MEMORY

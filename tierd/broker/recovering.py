@@ -10,16 +10,16 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from tierd.base.ids import PartitionId, Uuid
-from tierd.broker.groups.coordinator import Coordinator
-from tierd.broker.groups.export import Restored, restore
+from tierd.broker.groups.coordinator import GroupCoordinator
+from tierd.broker.groups.export import RestoreCounts, restore
 from tierd.broker.groups.ports import OFFSETS_TOPIC
-from tierd.broker.making import Making
-from tierd.broker.outages import NOWHERE
+from tierd.broker.making import LogCreation
+from tierd.broker.outages import NO_DIRECTORY
 from tierd.broker.partition import Partition
-from tierd.broker.partitions import Partitions, Topic
+from tierd.broker.partitions import PartitionManager, Topic
 from tierd.broker.ports import RemoteTier
 from tierd.broker.registry import INHERITED, TopicRow
-from tierd.broker.transactions.ports import Marker, Markers
+from tierd.broker.transactions.ports import Marker, MarkerChannel
 from tierd.config.topic_rules import TopicConfigError
 from tierd.remote.groups import GroupFile, GroupOffset
 from tierd.storage.log import Log
@@ -30,7 +30,7 @@ _CREATE_BATCH = 64
 """Partitions created concurrently."""
 
 
-async def take_topics(partitions: Partitions, rows: Iterable[TopicRow]) -> None:
+async def restore_topics(partitions: PartitionManager, rows: Iterable[TopicRow]) -> None:
     """Create the topics of *rows* that do not exist locally. Raise DiskFull or OSError.
 
     If several have the same name, the newest is restored and the others stay untouched in the bucket.
@@ -51,15 +51,15 @@ async def take_topics(partitions: Partitions, rows: Iterable[TopicRow]) -> None:
 def _mark_restored(topic: Topic) -> None:
     """This includes the empty partitions that an interrupted startup created."""
     for partition in topic.partitions.values():
-        partition.taken = not partition.log.log_end
+        partition.restored = not partition.log.log_end
 
 
-async def made_here(partitions: Partitions, topic_ids: Iterable[Uuid], tier: RemoteTier) -> None:
+async def clear_adopted_flags(partitions: PartitionManager, topic_ids: Iterable[Uuid], tier: RemoteTier) -> None:
     """Unmark topics that were adopted after the registry was lost, but that tierd created according to the bucket.
     Their unset settings then use the normal defaults again."""
     for topic in filter(None, map(partitions.topic_by_id, topic_ids)):
         if topic.row.adopted and not topic.read_only:
-            await asyncio.to_thread(partitions.registry.made_here, topic.id)
+            await asyncio.to_thread(partitions.registry.clear_adopted, topic.id)
             topic.row = replace(topic.row, adopted=False)
             partitions.configure(topic, topic.row.config, tier)
             log.info(
@@ -67,7 +67,7 @@ async def made_here(partitions: Partitions, topic_ids: Iterable[Uuid], tier: Rem
             )
 
 
-def _with_valid_config(partitions: Partitions, row: TopicRow) -> TopicRow:
+def _with_valid_config(partitions: PartitionManager, row: TopicRow) -> TopicRow:
     """Invalid settings are all ignored, and the topic is treated as adopted so that retention deletes nothing."""
     try:
         return replace(row, config=partitions.defaults.check(row.name, row.config, adopted=row.adopted))
@@ -76,30 +76,30 @@ def _with_valid_config(partitions: Partitions, row: TopicRow) -> TopicRow:
         return replace(row, config={}, adopted=True)
 
 
-async def _restore_topic(partitions: Partitions, row: TopicRow) -> Topic:
+async def _restore_topic(partitions: PartitionManager, row: TopicRow) -> Topic:
     registry, numbers = partitions.registry, range(row.partitions)
     # Placements first: a startup that finds the topic then creates all its partitions, even if it is adopted.
-    await asyncio.to_thread(registry.place, {PartitionId(row.id, number): NOWHERE for number in numbers})
+    await asyncio.to_thread(registry.place, {PartitionId(row.id, number): NO_DIRECTORY for number in numbers})
     await asyncio.to_thread(registry.add, row)
     topic = partitions.add(row)
     for at in range(0, len(numbers), _CREATE_BATCH):
-        jobs = partitions.making(topic, numbers[at : at + _CREATE_BATCH])
+        jobs = partitions.plan_creation(topic, numbers[at : at + _CREATE_BATCH])
         logs = await asyncio.gather(*(asyncio.to_thread(_create_log, job) for job in jobs))
         placements = {
-            PartitionId(row.id, created.name.partition): partitions.homes.of(created).id or "" for created in logs
+            PartitionId(row.id, created.name.partition): partitions.data_dirs.of(created).id or "" for created in logs
         }
         await asyncio.to_thread(registry.place, placements)
-        partitions.made(topic, logs, None)
+        partitions.add_logs(topic, logs, None)
     fields = {"topic": row.name, "topic_id": str(row.id), "partitions": row.partitions}
     log.info("topic restored from the bucket", extra=fields)
     return topic
 
 
-def _create_log(job: Making) -> Log:
+def _create_log(job: LogCreation) -> Log:
     return replace(job, epoch=None).run()  # The bucket determines the first offset.
 
 
-async def restore_groups(file: GroupFile, coordinator: Coordinator, partitions: Partitions) -> Restored:
+async def restore_groups(file: GroupFile, coordinator: GroupCoordinator, partitions: PartitionManager) -> RestoreCounts:
     """Durably commit the group offsets in *file*. Raise TierdError or OSError."""
 
     def end_of(offset: GroupOffset) -> int | None:
@@ -113,7 +113,7 @@ async def restore_groups(file: GroupFile, coordinator: Coordinator, partitions: 
     return restored
 
 
-async def abort_inherited(partitions: Partitions, markers: Markers) -> None:
+async def abort_inherited_transactions(partitions: PartitionManager, markers: MarkerChannel) -> None:
     """Durably abort the open transactions of restored logs (`INHERITED`), before any client is served.
 
     They have no coordinator, so they would block consumers and uploads forever. Raise TierdError or OSError.
@@ -122,7 +122,7 @@ async def abort_inherited(partitions: Partitions, markers: Markers) -> None:
         return
     for partition in [partition for partition in partitions if partition.log.first_open is not None]:
         for producer in (producer for producer in partition.log.producers if producer.txn_first_offset is not None):
-            marker = Marker(producer.producer_id, producer.epoch, 0, commit=False, decided=True)
+            marker = Marker(producer.producer_id, producer.epoch, 0, commit=False, from_local_coordinator=True)
             error = (await markers.write(marker, [partition.name]))[partition.name]
             fields = {"partition": str(partition), "producer": producer.producer_id, "first": producer.txn_first_offset}
             log.warning(

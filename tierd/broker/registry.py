@@ -20,7 +20,7 @@ from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.config.resolve import TopicDefaults
 from tierd.config.topic import TopicSettings
 from tierd.remote.access import AclRow, QuotaRow
-from tierd.storage.database import DatabaseDamaged, meanings, open_database, transaction
+from tierd.storage.database import DatabaseDamaged, open_database, transaction, translate_errors
 
 _SCHEMA = """
 CREATE TABLE meta (key TEXT PRIMARY KEY, value TEXT NOT NULL) WITHOUT ROWID;
@@ -196,7 +196,7 @@ class Registry:
                 (json.dumps(dict(config), sort_keys=True), topic_id.raw),
             )
 
-    def made_here(self, topic_id: Uuid) -> None:
+    def clear_adopted(self, topic_id: Uuid) -> None:
         """Record that tierd created the topic, which was adopted only because an earlier registry was lost."""
         with self._writing():
             self._db.execute("UPDATE topics SET adopted = 0 WHERE id = ?", (topic_id.raw,))
@@ -255,7 +255,7 @@ class Registry:
             for raw, number, source, target, folder, swapped in found
         ]
 
-    def note_move(self, row: MoveRow) -> None:
+    def save_move(self, row: MoveRow) -> None:
         """Record the start or the progress of a move."""
         part = row.part
         with self._writing():
@@ -305,7 +305,7 @@ class Registry:
             self._db.executemany("INSERT OR REPLACE INTO passwords VALUES (?, ?, ?, ?, ?, ?)", kept)
 
     def _read(self, query: str, values: Sequence[object] = ()) -> list[Any]:
-        with meanings(self._path):
+        with translate_errors(self._path):
             return self._db.execute(query, values).fetchall()
 
     def _rows(self, query: str) -> list[TopicRow]:

@@ -11,10 +11,10 @@ from dataclasses import dataclass
 from tierd.base import descriptors
 from tierd.base.clock import Clock
 from tierd.base.errors import Archived, CorruptFile, DiskFull, RemoteUnavailable, TierdError
-from tierd.base.logs import Doubling
+from tierd.base.logs import FailureLogThrottle
 from tierd.broker.counters import Counters
-from tierd.broker.descriptor_room import A_READ, DescriptorRoom
-from tierd.broker.partition import AWAY_MS, Partition
+from tierd.broker.descriptor_room import DESCRIPTORS_PER_READ, DescriptorBudget
+from tierd.broker.partition import REMOTE_UNAVAILABLE_MS, Partition
 from tierd.broker.ports import RemoteTier
 from tierd.storage.view import LogSlice
 
@@ -27,7 +27,7 @@ Key = tuple[Partition, int, int, bool]
 
 
 @dataclass(frozen=True, slots=True)
-class RemoteWant:
+class RemoteReadRequest:
     """The remote read for one partition of a fetch."""
 
     partition: Partition
@@ -37,7 +37,7 @@ class RemoteWant:
     committed: bool
 
 
-class RemoteReads:
+class RemoteReadManager:
     """Event loop thread only."""
 
     def __init__(self, tier: RemoteTier, clock: Clock, counters: Counters) -> None:
@@ -45,18 +45,18 @@ class RemoteReads:
         self._clock = clock
         self._counters = counters
         self._detached: dict[Key, asyncio.Task[LogSlice]] = {}
-        self._failure_log = Doubling()
-        self.room = DescriptorRoom(descriptors.for_remote_reads(), self._release_oldest)
+        self._failure_log = FailureLogThrottle()
+        self.descriptor_budget = DescriptorBudget(descriptors.max_remote_read_files(), self._release_oldest)
 
-    def begin(self, want: RemoteWant) -> "asyncio.Task[LogSlice]":
+    def begin(self, want: RemoteReadRequest) -> "asyncio.Task[LogSlice]":
         """Return a matching detached read, or start a new one. The caller must take its result or `detach` it."""
         detached = self._detached.pop(_key(want), None)
         if detached is not None and not (detached.done() and (detached.cancelled() or detached.exception())):
-            want.partition.tried_ms = self._clock.monotonic_ms()  # Counts as a new attempt.
+            want.partition.remote_attempt_ms = self._clock.monotonic_ms()  # Counts as a new attempt.
             return detached
         return asyncio.get_running_loop().create_task(self._read(want))
 
-    def leave(self, want: RemoteWant, task: "asyncio.Task[LogSlice]") -> None:
+    def detach(self, want: RemoteReadRequest, task: "asyncio.Task[LogSlice]") -> None:
         """Keep a read that its fetch no longer waits for, so that the next fetch can take it."""
         key = _key(want)
         if key in self._detached:
@@ -65,9 +65,9 @@ class RemoteReads:
         self._detached[key] = task
         task.add_done_callback(lambda done: self._expire_later(key, done))
 
-    def away(self, partition: Partition) -> bool:
+    def is_unavailable(self, partition: Partition) -> bool:
         """Return whether remote reads of this partition have gone unanswered for 30 s."""
-        return partition.reads_refused(self._clock.monotonic_ms())
+        return partition.is_remote_unavailable(self._clock.monotonic_ms())
 
     async def close(self) -> None:
         """Cancel and release the detached reads."""
@@ -77,13 +77,13 @@ class RemoteReads:
             task.add_done_callback(_release)
         await asyncio.gather(*detached.values(), return_exceptions=True)
 
-    async def _read(self, want: RemoteWant) -> LogSlice:
+    async def _read(self, want: RemoteReadRequest) -> LogSlice:
         self._record_attempt(want.partition)
-        await self.room.take()
+        await self.descriptor_budget.acquire()
         try:
             slice_ = await self._read_from_tier(want)
         except BaseException:
-            self.room.give(A_READ)
+            self.descriptor_budget.release(DESCRIPTORS_PER_READ)
             raise
         self._account_descriptors(slice_)
         return slice_
@@ -91,17 +91,17 @@ class RemoteReads:
     def _account_descriptors(self, slice_: LogSlice) -> None:
         """Return the unused part of the reservation now, and the rest when the slice is released."""
         held, on_release = len({span.fd for span in slice_.spans}), slice_.on_release
-        self.room.give(A_READ - held)
+        self.descriptor_budget.release(DESCRIPTORS_PER_READ - held)
         if on_release is None:
             return
 
         def release() -> None:
             on_release()
-            self.room.give(held)
+            self.descriptor_budget.release(held)
 
         slice_.on_release = release
 
-    async def _read_from_tier(self, want: RemoteWant) -> LogSlice:
+    async def _read_from_tier(self, want: RemoteReadRequest) -> LogSlice:
         partition = want.partition
         try:
             slice_ = await self._tier.read(
@@ -114,25 +114,25 @@ class RemoteReads:
             self._record_failure(want, logging.WARNING, "no disk space for the remote read cache", error)
             raise
         except CorruptFile as error:
-            partition.silent_ms = None
+            partition.remote_pending_since_ms = None
             partition.unreadable = (want.offset, str(error))
             self._record_failure(want, logging.ERROR, "remote data is corrupt", error)
             raise
         except Archived as error:  # Affects only this segment, which may be restored later.
-            partition.silent_ms = None
+            partition.remote_pending_since_ms = None
             partition.unreadable = (want.offset, str(error))
             self._record_failure(want, logging.ERROR, "remote segment is in an archive storage class", error)
             raise
         except TierdError as error:  # For example, a disk error in the read cache.
             self._record_failure(want, logging.ERROR, "remote read failed", error)
             raise
-        partition.silent_ms = None
+        partition.remote_pending_since_ms = None
         if partition.unreadable is not None and partition.unreadable[0] == want.offset:
             partition.unreadable = None
         self._failure_log.well((partition.id, want.offset))
         return slice_
 
-    def _record_failure(self, want: RemoteWant, level: int, event: str, error: TierdError) -> None:
+    def _record_failure(self, want: RemoteReadRequest, level: int, event: str, error: TierdError) -> None:
         """Count the failure and log it, with throttling, because clients retry the same offset."""
         self._counters.remote_reads_failed += 1
         times = self._failure_log.failed((want.partition.id, want.offset))
@@ -142,9 +142,11 @@ class RemoteReads:
 
     def _record_attempt(self, partition: Partition) -> None:
         now = self._clock.monotonic_ms()
-        if partition.silent_ms is None or now - partition.tried_ms > AWAY_MS:
-            partition.silent_ms = now  # An old failure without a recent attempt says nothing about the present.
-        partition.tried_ms = now
+        if partition.remote_pending_since_ms is None or now - partition.remote_attempt_ms > REMOTE_UNAVAILABLE_MS:
+            partition.remote_pending_since_ms = (
+                now  # An old failure without a recent attempt says nothing about the present.
+            )
+        partition.remote_attempt_ms = now
 
     def _release_oldest(self) -> bool:
         for key, task in self._detached.items():
@@ -154,7 +156,7 @@ class RemoteReads:
         return False
 
     def _expire_later(self, key: Key, task: "asyncio.Task[LogSlice]") -> None:
-        if self.room.short:
+        if self.descriptor_budget.has_waiters:
             self._expire(key, task)
             return
         task.get_loop().call_later(KEEP_S, self._expire, key, task)
@@ -165,7 +167,7 @@ class RemoteReads:
             _release(task)
 
 
-def _key(want: RemoteWant) -> Key:
+def _key(want: RemoteReadRequest) -> Key:
     return (want.partition, want.offset, want.max_bytes, want.committed)
 
 

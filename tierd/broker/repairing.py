@@ -7,25 +7,25 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 from tierd.base.errors import TierdError
-from tierd.broker.ongoing import Ongoing
-from tierd.broker.partitions import Partitions
+from tierd.broker.ongoing import BackgroundTasks
+from tierd.broker.partitions import PartitionManager
 from tierd.broker.ports import RemoteTier
 from tierd.storage.names import parse_partition_directory
-from tierd.storage.repairs import Repair, Repairs
+from tierd.storage.repairs import RepairQueue, RepairTask
 
 log = logging.getLogger(__name__)
 
 
-class RepairThread:
+class SegmentRepairer:
     """Runs the repairs of all data directories from construction until `close`. Event loop thread only."""
 
     def __init__(
-        self, partitions: Partitions, tier: RemoteTier | None, broken: Callable[[BaseException], None]
+        self, partitions: PartitionManager, tier: RemoteTier | None, broken: Callable[[BaseException], None]
     ) -> None:
         self._partitions = partitions
         self._tier = tier
         self._thread = ThreadPoolExecutor(1, "repairs")
-        self._tasks = Ongoing(broken)
+        self._tasks = BackgroundTasks(broken)
         for directory in partitions.directories:
             directory.repairs.hand_over = partial(self._begin, directory.repairs)
 
@@ -33,13 +33,13 @@ class RepairThread:
         """Wait for the repairs in progress, so that no file changes afterwards. Later repairs run synchronously."""
         for directory in self._partitions.directories:
             directory.repairs.hand_over = None
-        await self._tasks.settle()
+        await self._tasks.drain()
         self._thread.shutdown(wait=False)
 
-    def _begin(self, repairs: Repairs, repair: Repair) -> None:
-        self._tasks.begin(self._run(repairs, repair))
+    def _begin(self, repairs: RepairQueue, repair: RepairTask) -> None:
+        self._tasks.spawn(self._run(repairs, repair))
 
-    async def _run(self, repairs: Repairs, repair: Repair) -> None:
+    async def _run(self, repairs: RepairQueue, repair: RepairTask) -> None:
         where = repair.segment.where
         try:
             apply_result = await get_running_loop().run_in_executor(self._thread, repair.work)
@@ -53,12 +53,12 @@ class RepairThread:
             log.info("repaired damaged segment", extra={"log": where})
         self._notify(repair)
 
-    def _notify(self, repair: Repair) -> None:
+    def _notify(self, repair: RepairTask) -> None:
         """Update the tierer and wake the partition's waiters."""
         name = parse_partition_directory(repair.segment.directory.name)
         partition = None if name is None else self._partitions.get(name.topic, name.partition)
         if partition is None:
             return
         if partition.id not in self._partitions.waiting:  # Waiting partitions are reported when they begin.
-            partition.tell(self._tier)
+            partition.notify_tierer(self._tier)
         partition.wake()

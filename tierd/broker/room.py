@@ -13,9 +13,9 @@ The initial buffer of each connection is not counted, because the connection lim
 from enum import Enum, auto
 from typing import Generic, NamedTuple, TypeVar
 
-from tierd.wire.frame import FIRST_BYTES, LENGTH_BYTES, STEADY_BYTES
+from tierd.wire.frame import INITIAL_CAPACITY_BYTES, LENGTH_BYTES, STEADY_CAPACITY_BYTES
 
-Who = TypeVar("Who")
+Owner = TypeVar("Owner")
 _RESERVED_DIVISOR = 8  # Reservations get 1/8 of the limit.
 
 
@@ -31,15 +31,15 @@ class _Demand(NamedTuple):
     capacity_bytes: int
 
 
-class Room(Generic[Who]):
+class RequestMemoryPool(Generic[Owner]):
     """Does the accounting only. An owner is any hashable value that identifies a connection."""
 
     def __init__(self, limit_bytes: int, max_frame_bytes: int) -> None:
         self._large_bytes = max_frame_bytes + LENGTH_BYTES
         self._reserved_bytes = limit_bytes // _RESERVED_DIVISOR
         self._shared_bytes = max(limit_bytes - self._large_bytes - self._reserved_bytes, self._reserved_bytes)
-        self._held: dict[Who, tuple[_Part, int]] = {}
-        self._waiting: dict[Who, _Demand] = {}
+        self._held: dict[Owner, tuple[_Part, int]] = {}
+        self._waiting: dict[Owner, _Demand] = {}
         self._used = dict.fromkeys(_Part, 0)
 
     @property
@@ -56,24 +56,24 @@ class Room(Generic[Who]):
         """The number of waiting owners."""
         return len(self._waiting)
 
-    def waits(self, owner: Who) -> bool:
+    def is_waiting(self, owner: Owner) -> bool:
         return owner in self._waiting
 
-    def holds(self, owner: Who) -> bool:
+    def has_allocation(self, owner: Owner) -> bool:
         """Return whether *owner* has more than the initial buffer."""
         return owner in self._held
 
-    def seated(self, owner: Who) -> bool:
+    def has_reservation(self, owner: Owner) -> bool:
         """Return whether memory is reserved for the whole request of *owner*."""
         return owner in self._held and self._held[owner][0] is not _Part.SHARED
 
-    def like(self, owner: Who, capacity_bytes: int) -> bool:
+    def try_grow_optional(self, owner: Owner, capacity_bytes: int) -> bool:
         """Grant growth that only improves throughput, as long as plenty of memory is free."""
         return not self._waiting and self._try_share(owner, capacity_bytes, self._shared_bytes // 2)
 
-    def grow(self, owner: Who, capacity_bytes: int, needed_bytes: int) -> bool:
+    def grow(self, owner: Owner, capacity_bytes: int, needed_bytes: int) -> bool:
         """Grant a buffer of *capacity_bytes* for a request of *needed_bytes*, or queue *owner* and return False."""
-        if self.seated(owner) or self._try_grant(owner, _Demand(needed_bytes, capacity_bytes)):
+        if self.has_reservation(owner) or self._try_grant(owner, _Demand(needed_bytes, capacity_bytes)):
             self._waiting.pop(owner, None)
             return True
         if not self._used[_Part.LARGE] and not self._waiting:
@@ -82,21 +82,21 @@ class Room(Generic[Who]):
         self._waiting.setdefault(owner, _Demand(needed_bytes, capacity_bytes))
         return False
 
-    def lend(self, owner: Who, needed_bytes: int) -> None:
+    def lend(self, owner: Owner, needed_bytes: int) -> None:
         """Grant memory beyond all limits, for a request that is received, handled and freed without yielding."""
         self._waiting.pop(owner, None)
         self._account(owner, _Part.LENT, needed_bytes)
 
-    def settle(self, owner: Who, capacity_bytes: int) -> None:
+    def resize(self, owner: Owner, capacity_bytes: int) -> None:
         """Record the current buffer size of *owner*, and drop its reservation and its place in the queue."""
         self._waiting.pop(owner, None)
         self._account(owner, _Part.SHARED, capacity_bytes)
 
-    def leave(self, owner: Who) -> None:
+    def release(self, owner: Owner) -> None:
         """Free all memory of *owner*."""
-        self.settle(owner, 0)
+        self.resize(owner, 0)
 
-    def next(self) -> list[Who]:
+    def admit_waiters(self) -> list[Owner]:
         """Grant memory to as many waiting owners as possible, and return them."""
         admitted = []
         for owner, demand in sorted(self._waiting.items(), key=lambda item: item[1]):
@@ -112,9 +112,9 @@ class Room(Generic[Who]):
             admitted.append(owner)
         return admitted
 
-    def _try_grant(self, owner: Who, demand: _Demand) -> bool:
+    def _try_grant(self, owner: Owner, demand: _Demand) -> bool:
         """Grant shared memory or a reservation."""
-        max_bytes = self._shared_bytes if demand.capacity_bytes <= STEADY_BYTES else self._shared_bytes // 2
+        max_bytes = self._shared_bytes if demand.capacity_bytes <= STEADY_CAPACITY_BYTES else self._shared_bytes // 2
         if self._try_share(owner, demand.capacity_bytes, max_bytes):
             return True
         if self._used[_Part.RESERVED] + demand.needed_bytes > self._reserved_bytes:
@@ -122,19 +122,19 @@ class Room(Generic[Who]):
         self._account(owner, _Part.RESERVED, demand.needed_bytes)
         return True
 
-    def _try_share(self, owner: Who, capacity_bytes: int, max_bytes: int) -> bool:
+    def _try_share(self, owner: Owner, capacity_bytes: int, max_bytes: int) -> bool:
         part, held = self._held.get(owner, (_Part.SHARED, 0))
-        more = capacity_bytes - FIRST_BYTES - held
+        more = capacity_bytes - INITIAL_CAPACITY_BYTES - held
         if more > 0 and self._used[_Part.SHARED] + more > max_bytes:
             return False
         if part is _Part.SHARED:
             self._account(owner, part, capacity_bytes)
         return True
 
-    def _account(self, owner: Who, part: _Part, size_bytes: int) -> None:
+    def _account(self, owner: Owner, part: _Part, size_bytes: int) -> None:
         before, held = self._held.pop(owner, (part, 0))
         self._used[before] -= held
-        counted = max(size_bytes - FIRST_BYTES, 0)
+        counted = max(size_bytes - INITIAL_CAPACITY_BYTES, 0)
         if counted:
             self._held[owner] = (part, counted)
             self._used[part] += counted

@@ -34,13 +34,13 @@ later, which conda's was not."""
 _ONE_SLICE = 3  # A response with the records of one partition: prefix, records, suffix.
 
 
-class Pumped(Enum):
+class SendResult(Enum):
     DONE = auto()
     FULL = auto()
     COLD = auto()
 
 
-class SpanCutShort(ConnectionError):
+class SpanTruncated(ConnectionError):
     """A file is shorter than its span. The frame length has already been sent, so the connection must be closed."""
 
 
@@ -81,20 +81,20 @@ class ColdRead:
             position += count
 
 
-class Sends(Protocol):
+class SendSocket(Protocol):
     """The methods used on a non-blocking socket."""
 
     def fileno(self) -> int: ...
     def send(self, data: bytes | memoryview, flags: int = 0, /) -> int: ...
 
 
-class Outgoing:
+class Sender:
     """The send queue of one socket. Event loop thread only."""
 
     turn_bytes = TURN_BYTES
     __slots__ = ("_position", "_sock", "_sock_fd", "_stop", "_turn_stop", "_warm", "items", "sent_bytes")
 
-    def __init__(self, sock: Sends) -> None:
+    def __init__(self, sock: SendSocket) -> None:
         self._sock = sock
         self._sock_fd = sock.fileno()
         self.items: deque[bytes | memoryview | FileSpan | LogSlice] = deque()
@@ -102,7 +102,7 @@ class Outgoing:
         self._position = self._stop = self._warm = 0
         self.sent_bytes = self._turn_stop = 0
 
-    def send(self, reply: Reply) -> Pumped:
+    def send(self, reply: Reply) -> SendResult:
         """Queue *reply* and send as much as the socket accepts. Raise OSError if the peer has disconnected."""
         if not isinstance(reply, bytes):
             if len(reply) == _ONE_SLICE and type(records := reply[1]) is LogSlice and self._can_send_directly(records):
@@ -118,7 +118,7 @@ class Outgoing:
         self.items.append(reply)
         return self.pump()
 
-    def pump(self) -> Pumped:
+    def pump(self) -> SendResult:
         """Send until the queue is empty (DONE), the socket is full (FULL), or pages must be read from disk (COLD).
 
         It also returns FULL to yield; the event loop calls back immediately if the socket is still writable.
@@ -129,22 +129,22 @@ class Outgoing:
             item = items[0]
             if type(item) is FileSpan:
                 state = self._send_span(item)
-                if state is not Pumped.DONE:
+                if state is not SendResult.DONE:
                     return state
             elif type(item) is LogSlice:
                 item.release()
             elif not self._send_bytes(item):  # type: ignore[arg-type]
-                return Pumped.FULL
+                return SendResult.FULL
             items.popleft()
-        return Pumped.DONE
+        return SendResult.DONE
 
-    def cold(self) -> ColdRead:
+    def next_cold_read(self) -> ColdRead:
         """Return the read that `pump` is waiting for. Call `mark_resident` after running it."""
         span = self.items[0]
         assert isinstance(span, FileSpan)
         return ColdRead(span.fd, self._position, min(COLD_BYTES, self._stop - self._position))
 
-    def warmed(self, read: ColdRead) -> None:
+    def mark_resident(self, read: ColdRead) -> None:
         self._warm = read.position + read.length
 
     @property
@@ -190,33 +190,33 @@ class Outgoing:
     def _can_send_directly(self, records: LogSlice) -> bool:
         return len(records.spans) == 1 and records.length > INLINE_BYTES and not self.items
 
-    def _send_records(self, head: bytes, records: LogSlice, tail: bytes) -> Pumped:
+    def _send_records(self, head: bytes, records: LogSlice, tail: bytes) -> SendResult:
         """Fast path for the common response with records from one file. Queue what the socket does not accept."""
         span = records.spans[0]
         state = self._send_now(head, socket.MSG_MORE)
-        if state is Pumped.DONE:
+        if state is SendResult.DONE:
             self._turn_stop = self.sent_bytes + self.turn_bytes
             try:
                 state = self._send_span(span)
             except OSError:
                 self.items.append(records)  # So that `drop` releases it.
                 raise
-            if state is Pumped.DONE:
+            if state is SendResult.DONE:
                 records.release()
                 return self._send_now(tail)
         self.items.extend((span, records, tail))
         return state
 
-    def _send_now(self, data: bytes, flags: int = 0) -> Pumped:
+    def _send_now(self, data: bytes, flags: int = 0) -> SendResult:
         try:
             sent = self._sock.send(data, flags)
         except (BlockingIOError, InterruptedError):
             sent = 0
         self.sent_bytes += sent
         if sent == len(data):
-            return Pumped.DONE
+            return SendResult.DONE
         self.items.append(memoryview(data)[sent:])
-        return Pumped.FULL
+        return SendResult.FULL
 
     def _send_bytes(self, data: bytes | memoryview) -> bool:
         # Hold a header back until its records follow, to save the client a wakeup.
@@ -231,32 +231,32 @@ class Outgoing:
             return False
         return True
 
-    def _send_span(self, span: FileSpan) -> Pumped:
+    def _send_span(self, span: FileSpan) -> SendResult:
         if self._stop == 0:
             self._position = self._warm = span.position
             self._stop = span.position + span.length
         while self._position < self._stop:
             left = self._turn_stop - self.sent_bytes
             if left <= 0:
-                return Pumped.FULL
+                return SendResult.FULL
             if self._position >= self._warm:
                 self._warm = resident_until(span.fd, self._position, min(self._stop, self._position + WINDOW_BYTES))
                 if self._position >= self._warm:
-                    return Pumped.COLD
+                    return SendResult.COLD
             try:
                 sent = os.sendfile(self._sock_fd, span.fd, self._position, min(self._warm - self._position, left))
             except (BlockingIOError, InterruptedError):
-                return Pumped.FULL
+                return SendResult.FULL
             except OSError as error:
                 if error.errno not in _DISK_ERRNOS:
                     raise
                 raise ReadFailed(error, span.fd) from error
             if sent == 0:
-                raise SpanCutShort(f"file ends at or before {self._position}, span at {self._stop}")
+                raise SpanTruncated(f"file ends at or before {self._position}, span at {self._stop}")
             self._position += sent
             self.sent_bytes += sent
         self._stop = 0
-        return Pumped.DONE
+        return SendResult.DONE
 
 
 _ONE_BYTE = [bytearray(1)]

@@ -12,31 +12,31 @@ from typing import NamedTuple
 from tierd.base import descriptors
 from tierd.base.clock import Clock
 from tierd.base.session import Principal, Session
-from tierd.broker.connection import Connection, Serve, Sock
+from tierd.broker.connection import Connection, FrameHandler, Sock
 from tierd.broker.counters import Counters
-from tierd.broker.entrances import PLAIN, Door, Entrance
-from tierd.broker.refusals import Addresses, Refusals
-from tierd.broker.room import Room
-from tierd.broker.sasl.gate import SaslGate
-from tierd.broker.sasl.mechanisms import SaslSide
-from tierd.broker.security.audit import Audit
+from tierd.broker.entrances import PLAIN, Acceptor, ListenerSecurity
+from tierd.broker.refusals import ConnectionsPerIp, RejectionLog
+from tierd.broker.room import RequestMemoryPool
+from tierd.broker.sasl.gate import SaslAuthenticator
+from tierd.broker.sasl.mechanisms import SaslListenerConfig
+from tierd.broker.security.audit import Auditor
 from tierd.broker.sending import ReadFailed
 from tierd.broker.tls.channel import TlsSocket
 from tierd.broker.tls.connection import TlsConnection
-from tierd.broker.tls.handshakes import Handshakes, of_certificate, why
-from tierd.broker.waits import Wait, Waits
+from tierd.broker.tls.handshakes import HandshakeRunner, describe_failure, is_certificate_error
+from tierd.broker.waits import PendingRequest, SlowRequestLog
 from tierd.config.listeners import Listener
 from tierd.wire.errors import BadFrame
 
 log = logging.getLogger(__name__)
 
 SWEEP_S = 5.0
-SWEPT_A_TURN = 500
-UNKNOWN_MS = 30_000
+CONNECTIONS_PER_YIELD = 500
+AUTHENTICATION_TIMEOUT_MS = 30_000
 """On SASL listeners, a connection that has not authenticated within this time is closed."""
 STALLED_MS = 10_000
 """While others wait for request memory, a request that arrives below the minimum rate for this long is aborted."""
-SLOWEST_BYTES_S = 16 * 1024
+MIN_RECEIVE_BYTES_S = 16 * 1024
 _TRIM_EVERY_S = 1.0
 
 
@@ -45,7 +45,7 @@ class Server:
 
     def __init__(
         self,
-        serve: Serve,
+        serve: FrameHandler,
         limits: Listener,
         clock: Clock,
         readers: Executor,
@@ -60,18 +60,20 @@ class Server:
         self.counters = counters or Counters()
         self.read_failed = read_failed
         self._connections: dict[Connection, None] = {}
-        self.room: Room[Connection] = Room(limits.max_in_flight_bytes, limits.max_frame_bytes)
-        self._max_connections = min(limits.max_connections, descriptors.for_sockets() or limits.max_connections)
+        self.memory_pool: RequestMemoryPool[Connection] = RequestMemoryPool(
+            limits.max_in_flight_bytes, limits.max_frame_bytes
+        )
+        self._max_connections = min(limits.max_connections, descriptors.max_client_sockets() or limits.max_connections)
         self._admission_scheduled = False
         self._trimmed_s = -_TRIM_EVERY_S
-        self._acceptors: list[Door] = []
-        self._addresses = Addresses(limits.max_connections_per_ip)
-        self._rejections = Refusals(clock)
-        self._handshakes = Handshakes(self._handshake_failed, self._rejections)
-        self.audit: Audit | None = None
+        self._acceptors: list[Acceptor] = []
+        self._addresses = ConnectionsPerIp(limits.max_connections_per_ip)
+        self._rejections = RejectionLog(clock)
+        self._handshakes = HandshakeRunner(self._handshake_failed, self._rejections)
+        self.audit: Auditor | None = None
         """Receives rejected client certificates, if auditing is enabled."""
         self._sweeper: asyncio.TimerHandle | None = None
-        self._waits = Waits()
+        self._waits = SlowRequestLog()
         self._emptied: asyncio.Event | None = None
         self.accepted = 0
         self.refused = 0
@@ -87,12 +89,12 @@ class Server:
 
     @property
     def buffered_bytes(self) -> int:
-        return self.room.used_bytes
+        return self.memory_pool.used_bytes
 
-    def listen(self, host: str, port: int, security: Entrance = PLAIN) -> tuple[str, int]:
+    def listen(self, host: str, port: int, security: ListenerSecurity = PLAIN) -> tuple[str, int]:
         """Open another listening socket and return its bound address. Raise StartRefused."""
         self.loop = asyncio.get_running_loop()
-        acceptor = Door(security, self._on_accept)
+        acceptor = Acceptor(security, self._on_accept)
         bound = acceptor.open(host, port)
         self._acceptors.append(acceptor)
         if self._sweeper is None:
@@ -125,7 +127,7 @@ class Server:
         for connection in list(self._connections):
             connection.close()
 
-    def drop(self, users: Collection[str]) -> None:
+    def disconnect_users(self, users: Collection[str]) -> None:
         """Close the connections of users who were deleted."""
         for connection in list(self._connections) if users else ():
             if connection.by_password and connection.session.principal.name in users:
@@ -133,44 +135,44 @@ class Server:
 
     # The ConnectionHost protocol.
 
-    def no_room(self) -> None:
+    def memory_exhausted(self) -> None:
         """Reclaim the buffers that idle connections keep for their next request."""
         now_s = self.loop.time()
         if now_s - self._trimmed_s >= _TRIM_EVERY_S:
             self._trimmed_s = now_s
             for connection in list(self._connections):
-                if self.room.holds(connection):
+                if self.memory_pool.has_allocation(connection):
                     connection.trim()
 
-    def room_left(self) -> None:
+    def memory_released(self) -> None:
         """Schedule the admission of waiting connections, at most once per event loop iteration."""
-        if self.room.waiting and not self._admission_scheduled:
+        if self.memory_pool.waiting and not self._admission_scheduled:
             self._admission_scheduled = True
             self.loop.call_soon(self._admit_waiters)
 
     def bad_request(self, connection: Connection, error: BadFrame) -> None:
         self.counters.bad_requests += 1
-        self._rejections.say(logging.WARNING, "bad request, connection closed", peer=connection.peer, why=str(error))
+        self._rejections.log(logging.WARNING, "bad request, connection closed", peer=connection.peer, why=str(error))
 
     def closed(self, connection: Connection) -> None:
         self._connections.pop(connection, None)
-        self._addresses.leave(connection.session.host)
-        self.room.leave(connection)
-        self.room_left()
+        self._addresses.remove(connection.session.host)
+        self.memory_pool.release(connection)
+        self.memory_released()
         if self._emptied is not None and not self._connections:
             self._emptied.set()
 
     def _admit_waiters(self) -> None:
         self._admission_scheduled = False
-        for connection in self.room.next():
+        for connection in self.memory_pool.admit_waiters():
             connection.resume_reading()
 
-    def _on_accept(self, sock: socket.socket, host: str, port: int, security: Entrance) -> None:
+    def _on_accept(self, sock: socket.socket, host: str, port: int, security: ListenerSecurity) -> None:
         self.accepted += 1
         peer = f"{host}:{port}"
         if (limit := self._limit_reached(host)) is not None:
             self.refused += 1
-            self._rejections.say(logging.WARNING, "connection limit reached", peer=peer, limit=limit)
+            self._rejections.log(logging.WARNING, "connection limit reached", peer=peer, limit=limit)
             sock.close()
             return
         sock.setblocking(False)
@@ -189,30 +191,32 @@ class Server:
         """Return the limit that rejects a connection from *host*, or count the connection and return None."""
         if len(self._connections) + len(self._handshakes) >= self._max_connections:
             return self._max_connections
-        return None if self._addresses.enter(host) else self._limits.max_connections_per_ip
+        return None if self._addresses.try_add(host) else self._limits.max_connections_per_ip
 
-    def _connect(self, kind: type[Connection], sock: Sock, peer: str, session: Session, sasl: SaslSide | None) -> None:
+    def _connect(
+        self, kind: type[Connection], sock: Sock, peer: str, session: Session, sasl: SaslListenerConfig | None
+    ) -> None:
         max_bytes = self._limits.max_frame_bytes
         if sasl is None:
             connection = kind(sock, peer, session, self, self._serve, max_bytes)
         else:
-            gate = SaslGate(self._serve, sasl, max_bytes)
+            gate = SaslAuthenticator(self._serve, sasl, max_bytes)
             connection = kind(sock, peer, session, self, gate, min(sasl.settings.max_receive_bytes, max_bytes))
-            connection.admitted = False
+            connection.authenticated = False
         self._connections[connection] = None
         connection.start()
 
     def _handshake_failed(self, peer: str, error: OSError | ValueError, times: int | None) -> None:
         self.counters.handshakes_failed += 1
-        self._addresses.leave(peer.rpartition(":")[0])
-        if self.audit is not None and times is not None and of_certificate(error):
+        self._addresses.remove(peer.rpartition(":")[0])
+        if self.audit is not None and times is not None and is_certificate_error(error):
             session = Session(host=peer.rpartition(":")[0], tls=True)
-            self.audit.authentication_failed(session, None, why(error), times)
+            self.audit.authentication_failed(session, None, describe_failure(error), times)
 
     def _sweep(self) -> None:
         """Close dead, idle and slow connections, and report slow requests."""
         now_ms = self._clock.monotonic_ms()
-        self._rejections.sum_up()
+        self._rejections.log_suppressed()
         self._handshakes.sweep(now_ms)
         self._sweep_batch(iter(list(self._connections)), now_ms, _SweepResult([], {}))
 
@@ -224,36 +228,36 @@ class Server:
             result.waits.extend(_waits(connection, now_ms))
             if connection.open and (held_bytes := connection.outgoing.held_bytes):
                 result.unsent[connection] = held_bytes
-            if number == SWEPT_A_TURN:
+            if number == CONNECTIONS_PER_YIELD:
                 self._sweeper = self.loop.call_later(0, self._sweep_batch, remaining, now_ms, result)
                 return
-        self._waits.look(result.waits)
+        self._waits.report(result.waits)
         self._limit_unsent(result.unsent)
         self._sweeper = self.loop.call_later(SWEEP_S, self._sweep)
 
     def _limit_unsent(self, unsent: dict[Connection, int]) -> None:
         """Limit unsent responses to the size of the request memory pool, closing the largest holders first."""
-        over_bytes = sum(unsent.values()) - self.room.bound_bytes
+        over_bytes = sum(unsent.values()) - self.memory_pool.bound_bytes
         for connection in sorted(unsent, key=lambda other: -unsent[other]) if over_bytes > 0 else ():
             if over_bytes > 0 and connection.open:
                 self._close(connection, "unread responses use too much memory")
                 over_bytes -= unsent[connection]
 
     def _check_connection(self, connection: Connection, now_ms: int) -> None:
-        swept = connection.swept
-        if swept.active_ms is None or connection.moved_bytes != swept.moved_bytes or connection.waiting:
-            swept.active_ms, swept.moved_bytes = now_ms, connection.moved_bytes
-        if swept.since_ms is None:
-            swept.since_ms = now_ms
+        swept = connection.sweep_state
+        if swept.active_ms is None or connection.transferred_bytes != swept.transferred_bytes or connection.waiting:
+            swept.active_ms, swept.transferred_bytes = now_ms, connection.transferred_bytes
+        if swept.first_seen_ms is None:
+            swept.first_seen_ms = now_ms
         idle_for_ms = now_ms - swept.active_ms
-        if connection.peer_left():
+        if connection.has_peer_closed():
             self._close(connection, "the peer has disconnected")
-        elif not connection.admitted and now_ms - swept.since_ms > UNKNOWN_MS:
-            self._close(connection, f"not authenticated in {UNKNOWN_MS // 1000} s")
+        elif not connection.authenticated and now_ms - swept.first_seen_ms > AUTHENTICATION_TIMEOUT_MS:
+            self._close(connection, f"not authenticated in {AUTHENTICATION_TIMEOUT_MS // 1000} s")
         elif idle_for_ms > self._limits.idle_ms:
             self._close(connection, "the client did not read its response" if connection.busy else "idle")
         elif connection.busy or connection.incoming.frames.pending_bytes == 0:
-            swept.begun_ms = None
+            swept.window_start_ms = None
             if idle_for_ms > SWEEP_S * 1000:
                 connection.trim()
         elif self._is_too_slow(connection, now_ms):
@@ -261,36 +265,36 @@ class Server:
 
     def _is_too_slow(self, connection: Connection, now_ms: int) -> bool:
         """Check the receive rate of a partial request: over STALLED_MS if it holds contended memory, else idle_ms."""
-        swept = connection.swept
-        if swept.begun_ms is not None:
-            elapsed_ms = now_ms - swept.begun_ms
-            contended = self.room.waiting and self.room.holds(connection)
+        swept = connection.sweep_state
+        if swept.window_start_ms is not None:
+            elapsed_ms = now_ms - swept.window_start_ms
+            contended = self.memory_pool.waiting and self.memory_pool.has_allocation(connection)
             if elapsed_ms < (STALLED_MS if contended else self._limits.idle_ms):
                 return False
-            window_bytes = connection.incoming.received_bytes - swept.begun_bytes
-            held_back = self.room.waits(connection) and connection.incoming.unread_bytes > 0
-            if window_bytes * 1000 < SLOWEST_BYTES_S * elapsed_ms and not held_back:
+            window_bytes = connection.incoming.received_bytes - swept.window_start_bytes
+            held_back = self.memory_pool.is_waiting(connection) and connection.incoming.unread_bytes > 0
+            if window_bytes * 1000 < MIN_RECEIVE_BYTES_S * elapsed_ms and not held_back:
                 return True
-        swept.begun_ms, swept.begun_bytes = now_ms, connection.incoming.received_bytes
+        swept.window_start_ms, swept.window_start_bytes = now_ms, connection.incoming.received_bytes
         return False
 
     def _close(self, connection: Connection, reason: str) -> None:
-        self._rejections.say(logging.INFO, "connection closed", peer=connection.peer, why=reason)
+        self._rejections.log(logging.INFO, "connection closed", peer=connection.peer, why=reason)
         connection.close()
 
 
 class _SweepResult(NamedTuple):
     """The findings of one sweep."""
 
-    waits: list[Wait]
+    waits: list[PendingRequest]
     unsent: dict[Connection, int]
     """The bytes of responses that each client has not read yet."""
 
 
-def _waits(connection: Connection, now_ms: int) -> Iterator[Wait]:
+def _waits(connection: Connection, now_ms: int) -> Iterator[PendingRequest]:
     """Yield the connection's request in progress, if any."""
-    swept, work = connection.swept, connection.work
-    if swept.work is not work:
-        swept.work, swept.work_ms = work, now_ms
+    swept, work = connection.sweep_state, connection.request_task
+    if swept.request_task is not work:
+        swept.request_task, swept.request_seen_ms = work, now_ms
     if work is not None:
-        yield Wait(swept.api_key, (now_ms - swept.work_ms) / 1000, work.get_coro())
+        yield PendingRequest(swept.api_key, (now_ms - swept.request_seen_ms) / 1000, work.get_coro())

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 from tierd.base.errors import StartRefused
 from tierd.base.ids import PartitionId, TopicPartition
-from tierd.broker.homes import Home, Homes
+from tierd.broker.homes import DataDir, DataDirs
 from tierd.broker.registry import MoveRow, Registry
 from tierd.storage import names
 
@@ -17,18 +17,18 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
-class Settled:
+class MoveRecovery:
     """What remains to be done about the interrupted moves."""
 
-    again: list[tuple[PartitionId, Home]] = field(default_factory=list)
+    to_restart: list[tuple[PartitionId, DataDir]] = field(default_factory=list)
     """The partition and target of each move to restart."""
-    hidden: dict[PartitionId, Home] = field(default_factory=dict)
+    hidden: dict[PartitionId, DataDir] = field(default_factory=dict)
     """Partitions that must not be served although a copy exists, each with its authoritative, offline directory."""
 
 
-def settle_moves(registry: Registry, data_dirs: Homes) -> Settled:
+def recover_interrupted_moves(registry: Registry, data_dirs: DataDirs) -> MoveRecovery:
     """Raise OSError."""
-    recovery = Settled()
+    recovery = MoveRecovery()
     for row in registry.moves():
         source, target = data_dirs.by_id(row.source), data_dirs.by_id(row.target)
         if source is None or target is None:
@@ -39,7 +39,7 @@ def settle_moves(registry: Registry, data_dirs: Homes) -> Settled:
     return recovery
 
 
-def _recover_move(registry: Registry, row: MoveRow, source: Home, target: Home, recovery: Settled) -> None:
+def _recover_move(registry: Registry, row: MoveRow, source: DataDir, target: DataDir, recovery: MoveRecovery) -> None:
     in_source, in_target = _find(source, row.part), _find(target, row.part)
     log.info("recovering a move", extra={"partition": row.folder, "from": source.path, "to": target.path})
     both_online = source.online and target.online
@@ -52,12 +52,14 @@ def _recover_move(registry: Registry, row: MoveRow, source: Home, target: Home, 
         if both_online and target.directory is not None:
             target.directory.discard(_name(row), row.folder)
             if in_source is not None:
-                recovery.again.append((row.part, target))
+                recovery.to_restart.append((row.part, target))
     if both_online:
         registry.end_move(row.part)
 
 
-def _keep_only(authoritative: Home, other: Home, copy: TopicPartition | None, row: MoveRow, recovery: Settled) -> None:
+def _keep_only(
+    authoritative: DataDir, other: DataDir, copy: TopicPartition | None, row: MoveRow, recovery: MoveRecovery
+) -> None:
     """Delete the *copy* in *other*. If the authoritative directory is offline, mark the partition offline instead."""
     if not authoritative.online:
         recovery.hidden[row.part] = authoritative
@@ -65,7 +67,7 @@ def _keep_only(authoritative: Home, other: Home, copy: TopicPartition | None, ro
         _drop(other, copy)
 
 
-def _find(data_dir: Home, part: PartitionId) -> TopicPartition | None:
+def _find(data_dir: DataDir, part: PartitionId) -> TopicPartition | None:
     if data_dir.directory is None or not data_dir.online:
         return None
     for name, found in data_dir.directory.logs.items():
@@ -74,7 +76,7 @@ def _find(data_dir: Home, part: PartitionId) -> TopicPartition | None:
     return None
 
 
-def _drop(data_dir: Home, name: TopicPartition | None) -> None:
+def _drop(data_dir: DataDir, name: TopicPartition | None) -> None:
     if name is not None and data_dir.directory is not None:
         log.warning("deleting the stale copy of a move", extra={"partition": name, "in": data_dir.path})
         data_dir.directory.remove(name)
@@ -86,9 +88,9 @@ def _name(row: MoveRow) -> TopicPartition:
     return TopicPartition(found.topic, found.partition)
 
 
-def refuse_doubles(data_dirs: Homes) -> None:
+def check_duplicate_partitions(data_dirs: DataDirs) -> None:
     """Raise StartRefused if a partition exists in two data directories, because either copy could be the valid one."""
-    found: dict[TopicPartition, Home] = {}
+    found: dict[TopicPartition, DataDir] = {}
     for data_dir in data_dirs:
         for name in data_dir.directory.logs if data_dir.directory is not None and data_dir.online else ():
             if name in found:

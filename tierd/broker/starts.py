@@ -8,8 +8,8 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 
 from tierd.base.errors import DiskFull
-from tierd.broker.homes import Homes
-from tierd.broker.ongoing import Ongoing
+from tierd.broker.homes import DataDirs
+from tierd.broker.ongoing import BackgroundTasks
 from tierd.broker.partition import Partition
 from tierd.storage.directory import LogDirectory
 
@@ -17,24 +17,24 @@ Targets = Mapping[Partition, int]
 Failed = dict[Partition, DiskFull | OSError]
 
 
-class Starts:
+class LogStartUpdater:
     """Event loop thread only. An update continues if its caller is cancelled."""
 
-    def __init__(self, data_dirs: Homes) -> None:
+    def __init__(self, data_dirs: DataDirs) -> None:
         self._data_dirs = data_dirs
         self._locks: dict[LogDirectory, asyncio.Lock] = defaultdict(asyncio.Lock)
-        self._tasks = Ongoing()
+        self._tasks = BackgroundTasks()
 
     async def move(self, targets: Targets) -> Failed:
         """Durably advance the log start offsets to *targets*, or persist those already there. Return the failures.
 
         Partitions that are deleted or go offline meanwhile are skipped, so the caller must check for that.
         """
-        return await self._tasks.whole(self._move({p: min(to, p.log.log_end) for p, to in targets.items()}))
+        return await self._tasks.run_shielded(self._move({p: min(to, p.log.log_end) for p, to in targets.items()}))
 
-    async def settle(self) -> None:
+    async def drain(self) -> None:
         """Wait for the updates in progress."""
-        await self._tasks.settle()
+        await self._tasks.drain()
 
     async def _move(self, targets: Targets) -> Failed:
         failed: Failed = {}

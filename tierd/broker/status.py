@@ -6,12 +6,12 @@ from collections.abc import Mapping
 from tierd import __version__
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import PartitionId
-from tierd.broker.homes import Home
+from tierd.broker.homes import DataDir
 from tierd.broker.partition import Partition
 from tierd.broker.partition_status import PartitionStatus
-from tierd.broker.partitions import Partitions
+from tierd.broker.partitions import PartitionManager
 from tierd.broker.ports import RemoteTier
-from tierd.broker.problems import problems
+from tierd.broker.problems import list_problems
 from tierd.config.resolve import LOCAL_ONLY_TOPICS
 from tierd.remote.view import RemotePartition, RemoteStatus, Waiting, WaitReason
 from tierd.storage.followed import FollowedLog
@@ -24,7 +24,7 @@ TIERER_WAIT_S = 5.0
 """Timeout for the tierer's part of the status. Status and metrics matter most when the tierer hangs."""
 
 
-async def status(partitions: Partitions, tier: RemoteTier | None) -> dict[str, object]:
+async def build_status(partitions: PartitionManager, tier: RemoteTier | None) -> dict[str, object]:
     """Return the JSON of `tierd status --json`. End offsets are exclusive, and None means unknown."""
     remote_statuses: dict[PartitionId, RemoteStatus] = {}
     if tier is not None:
@@ -42,17 +42,17 @@ async def status(partitions: Partitions, tier: RemoteTier | None) -> dict[str, o
         "running": True,
         "epoch": partitions.epoch,
         "claim": None if claim is None else str(claim.state),
-        "directories": [_directory(partitions, data_dir) for data_dir in partitions.homes],
+        "directories": [_directory(partitions, data_dir) for data_dir in partitions.data_dirs],
         "set_aside": sum(directory.set_aside.count for directory in partitions.directories),
         "unidentified": [str(path) for directory in partitions.directories for path in directory.unidentified.values()],
-        "problems": [problem.row() for problem in problems(partitions)],
+        "problems": [problem.row() for problem in list_problems(partitions)],
         "partitions": sorted(rows, key=lambda row: (row["topic"], row["partition"])),
     }
 
 
-def _directory(partitions: Partitions, data_dir: Home) -> dict[str, object]:
-    online = [partition for partition in partitions if partitions.homes.of(partition.log) is data_dir]
-    offline = [part for part, outage in partitions.outages if outage.home is data_dir]
+def _directory(partitions: PartitionManager, data_dir: DataDir) -> dict[str, object]:
+    online = [partition for partition in partitions if partitions.data_dirs.of(partition.log) is data_dir]
+    offline = [part for part, outage in partitions.offline_partitions if outage.data_dir is data_dir]
     space = data_dir.space()
     return {
         "path": str(data_dir.path),
@@ -65,7 +65,7 @@ def _directory(partitions: Partitions, data_dir: Home) -> dict[str, object]:
 
 
 def _offline_rows(
-    partitions: Partitions, remote_statuses: Mapping[PartitionId, RemoteStatus], *, has_tier: bool
+    partitions: PartitionManager, remote_statuses: Mapping[PartitionId, RemoteStatus], *, has_tier: bool
 ) -> list[dict[str, object]]:
     """Offsets are those at the time of the failure, or None if the directory was already offline at startup."""
     rows = []
@@ -79,7 +79,7 @@ def _offline_rows(
                     topic=topic.name,
                     topic_id=str(topic.id),
                     partition=number,
-                    directory=None if outage.home is None else str(outage.home.path),
+                    directory=None if outage.data_dir is None else str(outage.data_dir.path),
                     offline=outage.reason,
                     log_start=None if local_log is None else local_log.log_start,
                     local_start=None if local_log is None else local_log.local_start,
@@ -98,7 +98,7 @@ def _offline_rows(
 
 
 def _row(
-    partitions: Partitions, partition: Partition, tierer: RemoteStatus | None, has_tier: bool
+    partitions: PartitionManager, partition: Partition, tierer: RemoteStatus | None, has_tier: bool
 ) -> dict[str, object]:
     local_log = partition.log
     remote = tierer.remote if tierer is not None else partition.remote
@@ -107,7 +107,7 @@ def _row(
         topic=partition.name.topic,
         topic_id=str(partition.id.topic_id) if partition.has_id else None,
         partition=partition.name.partition,
-        directory=None if partition.archived else str(partitions.homes.of(local_log).path),
+        directory=None if partition.archived else str(partitions.data_dirs.of(local_log).path),
         log_start=local_log.log_start,
         local_start=local_log.local_start,
         copied_to=None if remote is None else remote.copied_to,

@@ -15,16 +15,16 @@ LINGER_S: Final = 2.0
 """An active consumer fetches again within this time."""
 
 
-class Tails:
+class TailReaders:
     """Tracks the partitions that are being read at their end. Only their end offsets must be kept current."""
 
     def __init__(self) -> None:
-        self.tell: Callable[[tuple[PartitionId, ...]], None] = lambda _: None
+        self.on_change: Callable[[tuple[PartitionId, ...]], None] = lambda _: None
         """Called with all such partitions whenever the set changes."""
         self._read_s: dict[Partition, float] = {}
         self._timer: asyncio.TimerHandle | None = None
 
-    def read(self, partition: Partition) -> None:
+    def record_read(self, partition: Partition) -> None:
         loop = asyncio.get_running_loop()
         is_new = partition not in self._read_s
         self._read_s[partition] = loop.time()
@@ -39,7 +39,7 @@ class Tails:
         expired = [
             candidate
             for candidate, read_s in self._read_s.items()
-            if read_s <= cutoff_s and (candidate.deleted or not candidate.awaited)
+            if read_s <= cutoff_s and (candidate.deleted or not candidate.has_waiters)
         ]
         for partition in expired:
             del self._read_s[partition]
@@ -48,4 +48,4 @@ class Tails:
         self._timer = loop.call_later(LINGER_S, self._expire) if self._read_s else None
 
     def _notify(self) -> None:
-        self.tell(tuple(partition.id for partition in self._read_s))
+        self.on_change(tuple(partition.id for partition in self._read_s))

@@ -9,9 +9,9 @@ from uuid import UUID
 
 from tierd.base.errors import DiskFull
 from tierd.base.ids import Uuid
-from tierd.broker.groups.errors import NotReady
-from tierd.broker.partitions import Partitions, Topic
-from tierd.broker.topics import TopicRefused, Topics, replicas_problem
+from tierd.broker.groups.errors import CoordinatorNotAvailable
+from tierd.broker.partitions import PartitionManager, Topic
+from tierd.broker.topics import TopicError, TopicManager, replica_assignment_error
 from tierd.config.resolve import Source
 from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader
@@ -25,7 +25,9 @@ _STATIC = 4
 class CreateTopics:
     """Creates topics. The replication factor is always 1."""
 
-    def __init__(self, topics: Topics, partitions: Partitions, *, node_id: int, default_partitions: int) -> None:
+    def __init__(
+        self, topics: TopicManager, partitions: PartitionManager, *, node_id: int, default_partitions: int
+    ) -> None:
         self._topics = topics
         self._partitions = partitions
         self._node_id = node_id
@@ -39,9 +41,9 @@ class CreateTopics:
             await asyncio.sleep(0)  # Yield, because each topic takes a while.
             try:
                 if name_counts[name] > 1:
-                    raise TopicRefused(ErrorCode.INVALID_REQUEST, f"Duplicate topic name: {name}")
+                    raise TopicError(ErrorCode.INVALID_REQUEST, f"Duplicate topic name: {name}")
                 rows.append(await self._create(requested, request.validate_only))
-            except TopicRefused as error:
+            except TopicError as error:
                 rows.append(_create_error_row(name, error.code, error.message))
             except (DiskFull, OSError) as error:
                 log.error("cannot create topic", extra={"topic": name, "why": str(error)})
@@ -61,17 +63,17 @@ class CreateTopics:
     def _partition_count(self, requested: Any) -> int:
         assigned = {row.partition_index: row.broker_ids for row in requested.assignments}
         if assigned and (requested.num_partitions != -1 or requested.replication_factor != -1):
-            raise TopicRefused(
+            raise TopicError(
                 ErrorCode.INVALID_REQUEST,
                 "With a manual assignment, partitions and replication factor must both be -1.",
             )
         if sorted(assigned) != list(range(len(assigned))) or len(assigned) != len(requested.assignments):
-            raise TopicRefused(ErrorCode.INVALID_REPLICA_ASSIGNMENT, "Partitions must be numbered from 0 without gaps.")
+            raise TopicError(ErrorCode.INVALID_REPLICA_ASSIGNMENT, "Partitions must be numbered from 0 without gaps.")
         if (
-            reason := replicas_problem(requested.replication_factor, list(assigned.values()), self._node_id)
+            reason := replica_assignment_error(requested.replication_factor, list(assigned.values()), self._node_id)
         ) is not None:
             code = ErrorCode.INVALID_REPLICA_ASSIGNMENT if assigned else ErrorCode.INVALID_REPLICATION_FACTOR
-            raise TopicRefused(code, reason)
+            raise TopicError(code, reason)
         if assigned:
             return len(assigned)
         return self._default_partitions if requested.num_partitions == -1 else int(requested.num_partitions)
@@ -107,7 +109,7 @@ class DeleteTopics:
     """Deletes topics by name or by id."""
 
     def __init__(
-        self, topics: Topics, partitions: Partitions, *, deleted: Callable[[str, Uuid], Awaitable[object]]
+        self, topics: TopicManager, partitions: PartitionManager, *, deleted: Callable[[str, Uuid], Awaitable[object]]
     ) -> None:
         """*deleted* is called for every deleted topic, so that groups can drop their offsets for it."""
         self._topics = topics
@@ -128,7 +130,7 @@ class DeleteTopics:
                 continue
             try:
                 await self._topics.delete(topic)
-            except TopicRefused as error:
+            except TopicError as error:
                 rows.append(_delete_row(topic.name, UUID(bytes=topic.id.raw), error.code, error.message))
             except (DiskFull, OSError) as error:
                 log.error("cannot delete topic", extra={"topic": topic.name, "why": str(error)})
@@ -141,7 +143,7 @@ class DeleteTopics:
     async def _delete_group_offsets(self, topic: Topic) -> None:
         try:
             await self._on_deleted(topic.name, topic.id)
-        except NotReady as error:
+        except CoordinatorNotAvailable as error:
             # Harmless: the offsets refer to a topic id that is never reused.
             log.warning(
                 "cannot delete the group offsets of a deleted topic", extra={"topic": topic.name, "why": str(error)}
@@ -165,7 +167,7 @@ def _requested_topics(request: Any) -> list[tuple[str | None, UUID | None]]:
 def _config(requested: Any) -> dict[str, str]:
     for row in requested.configs:
         if row.value is None:
-            raise TopicRefused(ErrorCode.INVALID_CONFIG, f"Null value not supported for topic configs: {row.name}")
+            raise TopicError(ErrorCode.INVALID_CONFIG, f"Null value not supported for topic configs: {row.name}")
     return {row.name: row.value for row in requested.configs}
 
 

@@ -13,12 +13,12 @@ from dataclasses import replace
 from tierd.base.clock import Clock
 from tierd.base.errors import DiskFull, TierdError
 from tierd.base.ids import ID_BYTES, PartitionId, Uuid
-from tierd.broker.partitions import Partitions, Topic
+from tierd.broker.partitions import PartitionManager, Topic
 from tierd.broker.ports import RemoteTier
 from tierd.broker.registry import TopicRow
 from tierd.config.resolve import is_internal
 from tierd.config.topic import MAX_PARTITIONS
-from tierd.config.topic_names import collision_key, problem
+from tierd.config.topic_names import collision_key, find_name_error
 from tierd.config.topic_rules import TopicConfigError
 from tierd.remote.key_limits import MAX_PORTABLE_TOPIC_CHARS
 from tierd.storage.log import Log
@@ -31,7 +31,7 @@ _CREATE_BATCH = 64
 _NAME_CHECK_S = 10
 
 
-class TopicRefused(TierdError):
+class TopicError(TierdError):
     """A topic operation was rejected. *code* is the error code for the client."""
 
     def __init__(self, code: ErrorCode, message: str) -> None:
@@ -40,10 +40,10 @@ class TopicRefused(TierdError):
         self.message = message
 
 
-class Topics:
+class TopicManager:
     """Event loop thread only."""
 
-    def __init__(self, partitions: Partitions, tier: RemoteTier | None, clock: Clock) -> None:
+    def __init__(self, partitions: PartitionManager, tier: RemoteTier | None, clock: Clock) -> None:
         self._partitions = partitions
         self._tier = tier
         self._clock = clock
@@ -59,31 +59,31 @@ class Topics:
 
     def check(self, name: str, partitions: int, config: Mapping[str, str]) -> dict[str, str]:
         """Validate a new topic and return its normalized config. Raise TopicError."""
-        if (reason := problem(name)) is not None:
-            raise TopicRefused(ErrorCode.INVALID_TOPIC_EXCEPTION, reason)
+        if (reason := find_name_error(name)) is not None:
+            raise TopicError(ErrorCode.INVALID_TOPIC_EXCEPTION, reason)
         if self._partitions.topic(name) is not None:
-            raise TopicRefused(ErrorCode.TOPIC_ALREADY_EXISTS, f"Topic '{name}' already exists.")
+            raise TopicError(ErrorCode.TOPIC_ALREADY_EXISTS, f"Topic '{name}' already exists.")
         key = collision_key(name)
         for topic in self._partitions.topics():
             if collision_key(topic.name) == key:
-                raise TopicRefused(
+                raise TopicError(
                     ErrorCode.INVALID_TOPIC_EXCEPTION, f"Topic '{name}' collides with existing topic: {topic.name}"
                 )
         if not 0 < partitions <= MAX_PARTITIONS:
-            raise TopicRefused(
+            raise TopicError(
                 ErrorCode.INVALID_PARTITIONS, f"Number of partitions must be 1 to {MAX_PARTITIONS}, got {partitions}."
             )
         try:
             return self._partitions.defaults.check(name, config)
         except TopicConfigError as error:
-            raise TopicRefused(ErrorCode.INVALID_CONFIG, str(error)) from error
+            raise TopicError(ErrorCode.INVALID_CONFIG, str(error)) from error
 
     async def check_archivable(self, name: str) -> None:
         """Raise TopicError if the name is too long for the object store's keys.
 
         If the store cannot be asked, the name is allowed; a later failure to archive the topic is reported in status.
         """
-        if self._tier is None or len(name) <= MAX_PORTABLE_TOPIC_CHARS or problem(name) is not None:
+        if self._tier is None or len(name) <= MAX_PORTABLE_TOPIC_CHARS or find_name_error(name) is not None:
             return
         try:
             async with asyncio.timeout(_NAME_CHECK_S):
@@ -95,17 +95,17 @@ class Topics:
         if reason is not None:
             message = f"Topic name is invalid: it has {len(name)} characters, but {reason}"
             log.warning("topic not created: %s", reason, extra={"topic": name})
-            raise TopicRefused(ErrorCode.INVALID_TOPIC_EXCEPTION, message)
+            raise TopicError(ErrorCode.INVALID_TOPIC_EXCEPTION, message)
 
     async def create(self, name: str, partitions: int, config: Mapping[str, str]) -> Topic:
         """Create the topic. Raise TopicError, DiskFull or OSError, leaving nothing behind."""
         if self._partitions.topic(name) is None:
             await self.check_archivable(name)
-        return await self._changes.whole(self._create(name, partitions, config))
+        return await self._changes.run_shielded(self._create(name, partitions, config))
 
     async def _create(self, name: str, partitions: int, config: Mapping[str, str]) -> Topic:
         registry = self._partitions.registry
-        async with self._changes.turn:
+        async with self._changes.lock:
             checked = self.check(name, partitions, config)
             row = TopicRow(
                 id=_new_id(),
@@ -129,9 +129,9 @@ class Topics:
 
     async def _create_partitions(self, topic: Topic, numbers: Sequence[int]) -> None:
         """Create partitions. Raise DiskFull or OSError, keeping those that were created."""
-        registry, data_dirs = self._partitions.registry, self._partitions.homes
+        registry, data_dirs = self._partitions.registry, self._partitions.data_dirs
         for at in range(0, len(numbers), _CREATE_BATCH):
-            jobs = self._partitions.making(topic, numbers[at : at + _CREATE_BATCH])
+            jobs = self._partitions.plan_creation(topic, numbers[at : at + _CREATE_BATCH])
             done = await asyncio.gather(*(self._changes.in_thread(job.run) for job in jobs), return_exceptions=True)
             created = [result for result in done if isinstance(result, Log)]
             failed = [result for result in done if isinstance(result, BaseException)]
@@ -141,10 +141,10 @@ class Topics:
             try:
                 await self._changes.in_thread(registry.place, placements)
             finally:
-                self._partitions.made(topic, created, self._tier)
+                self._partitions.add_logs(topic, created, self._tier)
             if self._partitions.topic(topic.name) is not topic:
                 await self._remove(topic)
-                raise TopicRefused(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"Topic '{topic.name}' was deleted meanwhile.")
+                raise TopicError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"Topic '{topic.name}' was deleted meanwhile.")
             if failed:
                 raise failed[0]
 
@@ -159,11 +159,11 @@ class Topics:
     async def ensure(self, name: str, partitions: int, config: Mapping[str, str] | None = None) -> Topic:
         """Return the topic, creating it if necessary. Raise the errors of `create`."""
         known = self._partitions.topic(name)
-        if known is not None and known.whole:
+        if known is not None and known.is_complete:
             return known
         try:
             return await self.create(name, partitions, config or {})
-        except TopicRefused as error:
+        except TopicError as error:
             known = self._partitions.topic(name)
             if error.code is ErrorCode.TOPIC_ALREADY_EXISTS and known is not None:
                 return known
@@ -172,15 +172,15 @@ class Topics:
     async def delete(self, topic: Topic) -> None:
         """Delete the topic. Raise TopicError if it is internal, read-only or already deleted."""
         if is_internal(topic.name):
-            raise TopicRefused(ErrorCode.INVALID_REQUEST, f"{topic.name} is an internal topic and cannot be deleted")
+            raise TopicError(ErrorCode.INVALID_REQUEST, f"{topic.name} is an internal topic and cannot be deleted")
         _check_writable(topic)
-        await self._changes.whole(self._delete(topic))
+        await self._changes.run_shielded(self._delete(topic))
 
     async def _delete(self, topic: Topic) -> None:
         registry = self._partitions.registry
-        async with self._changes.turn:
+        async with self._changes.lock:
             if self._partitions.topic(topic.name) is not topic:
-                raise TopicRefused(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"Topic '{topic.name}' is already deleted.")
+                raise TopicError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"Topic '{topic.name}' is already deleted.")
             now_ms = self._clock.now_ms()
             await self._changes.in_thread(registry.mark_deleted, topic.id, now_ms)
             await self._remove(topic)
@@ -189,22 +189,22 @@ class Topics:
                     await self._report_deleted(row)
             log.info("topic deleted", extra={"topic": topic.name, "topic_id": str(topic.id)})
 
-    async def grow(self, name: str, partitions: int, *, check_only: bool = False) -> None:
+    async def add_partitions(self, name: str, partitions: int, *, check_only: bool = False) -> None:
         """Raise the partition count. Raise TopicError, DiskFull or OSError, keeping the partitions created so far."""
-        await self._changes.whole(self._grow(name, partitions, check_only))
+        await self._changes.run_shielded(self._grow(name, partitions, check_only))
 
     async def _grow(self, name: str, partitions: int, check_only: bool) -> None:
-        async with self._changes.turn:
+        async with self._changes.lock:
             topic = self._partitions.topic(name)
             if topic is None:
-                raise TopicRefused(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"The topic '{name}' does not exist.")
+                raise TopicError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"The topic '{name}' does not exist.")
             _check_writable(topic)
             old_count, numbers = (
                 topic.row.partitions,
                 [*_missing_partitions(topic), *range(topic.row.partitions, partitions)],
             )
             if (reason := _growth_problem(topic, partitions)) is not None:
-                raise TopicRefused(ErrorCode.INVALID_PARTITIONS, reason)
+                raise TopicError(ErrorCode.INVALID_PARTITIONS, reason)
             if check_only:
                 return
             # Update the registry first: after a crash, startup creates the missing partitions.
@@ -216,18 +216,18 @@ class Topics:
 
     async def reconfigure(self, topic: Topic, config: Mapping[str, str], *, check_only: bool = False) -> None:
         """Replace all config overrides of the topic. Raise TopicError, DiskFull or OSError."""
-        await self._changes.whole(self._reconfigure(topic, config, check_only))
+        await self._changes.run_shielded(self._reconfigure(topic, config, check_only))
 
     async def _reconfigure(self, topic: Topic, config: Mapping[str, str], check_only: bool) -> None:
-        async with self._changes.turn:
+        async with self._changes.lock:
             if self._partitions.topic(topic.name) is not topic:
-                raise TopicRefused(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"Topic '{topic.name}' was deleted.")
+                raise TopicError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"Topic '{topic.name}' was deleted.")
             _check_writable(topic)
             defaults = self._partitions.defaults
             try:
                 checked = defaults.check(topic.name, config, adopted=topic.row.adopted)
             except TopicConfigError as error:
-                raise TopicRefused(ErrorCode.INVALID_CONFIG, str(error)) from error
+                raise TopicError(ErrorCode.INVALID_CONFIG, str(error)) from error
             self._check_tiering_kept(topic, checked)
             if check_only:
                 return
@@ -240,7 +240,7 @@ class Topics:
         """Disabling tiering would make the records that are only in the bucket unreadable."""
         new_settings = self._partitions.defaults.resolve(topic.name, config, adopted=topic.row.adopted)
         if topic.settings.remote_storage_enable and not new_settings.remote_storage_enable:
-            raise TopicRefused(
+            raise TopicError(
                 ErrorCode.INVALID_CONFIG,
                 "Invalid value false for configuration remote.storage.enable: tiering cannot be disabled on a tiered "
                 "topic, not even with remote.log.delete.on.disable=true, because its remote data would become "
@@ -263,7 +263,7 @@ class Topics:
 
 def _check_writable(topic: Topic) -> None:
     if topic.read_only:
-        raise TopicRefused(ErrorCode.POLICY_VIOLATION, f"topic {topic.name} is read-only because it has no topic id")
+        raise TopicError(ErrorCode.POLICY_VIOLATION, f"topic {topic.name} is read-only because it has no topic id")
 
 
 def _missing_partitions(topic: Topic) -> list[int]:
@@ -292,7 +292,7 @@ def _new_id() -> Uuid:
             return topic_id
 
 
-def replicas_problem(factor: int, assignments: Sequence[Sequence[int]], node_id: int) -> str | None:
+def replica_assignment_error(factor: int, assignments: Sequence[Sequence[int]], node_id: int) -> str | None:
     """Return why a single node cannot hold the requested replicas, or None. A factor of -1 means the default."""
     if not assignments and factor not in (-1, 1):
         return f"Replication factor: {factor} larger than available brokers: 1."

@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 _Item = TypeVar("_Item")
 
 
-async def in_turns(items: Iterable[_Item], batch_size: int) -> AsyncIterator[_Item]:
+async def iter_yielding(items: Iterable[_Item], batch_size: int) -> AsyncIterator[_Item]:
     """Iterate over *items*, yielding to the event loop after every *batch_size* of them.
 
     Other tasks run in between, so check each item's state when it is reached, and do not pass a dict or set that they
@@ -19,7 +19,7 @@ async def in_turns(items: Iterable[_Item], batch_size: int) -> AsyncIterator[_It
             await asyncio.sleep(0)
 
 
-async def until(deadline: float, tasks: "Sequence[asyncio.Task[Any]]") -> None:
+async def wait_until(deadline: float, tasks: "Sequence[asyncio.Task[Any]]") -> None:
     """Wait until all *tasks* are done or the loop's clock reaches *deadline*. Without tasks, sleep until then."""
     remaining_s = deadline - asyncio.get_running_loop().time()
     if not tasks:

@@ -3,11 +3,11 @@
 from collections.abc import Iterator
 
 from tierd.base.ids import TopicPartition
-from tierd.broker.partitions import Partitions
+from tierd.broker.partitions import PartitionManager
 from tierd.remote.failures import Failure, Operation
 
 
-def unarchived_partitions(partitions: Partitions) -> Iterator[Failure]:
+def unarchived_partitions(partitions: PartitionManager) -> Iterator[Failure]:
     """Event loop thread only. Yields nothing without a bucket, because no topic is tiered then."""
     for topic in partitions.topics():
         if topic.settings.remote_storage_enable:
@@ -19,7 +19,7 @@ def unarchived_partitions(partitions: Partitions) -> Iterator[Failure]:
                 yield _failure(name, f"{path} has no topic id; stop tierd and run `tierd assign-ids`")
 
 
-def _has_tiered_records(partitions: Partitions, name: TopicPartition, *, opened: bool) -> bool:
+def _has_tiered_records(partitions: PartitionManager, name: TopicPartition, *, opened: bool) -> bool:
     """A directory that was not opened is assumed to contain records."""
     partition = partitions.get(name.topic, name.partition) if opened else None
     if partition is not None and partition.log.log_end == partition.log.log_start:

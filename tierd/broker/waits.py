@@ -12,34 +12,34 @@ from tierd.wire.api import ApiKey
 
 log = logging.getLogger(__name__)
 
-LONG_S: Final = 10.0
+SLOW_REQUEST_S: Final = 10.0
 """Logged after this time, and again whenever the longest wait at the same place has doubled."""
 _BLOCKING_APIS: Final = frozenset({int(ApiKey.FETCH), int(ApiKey.JOIN_GROUP), int(ApiKey.SYNC_GROUP)})
 _MAX_CHAIN_LENGTH: Final = 8
 
 
-class Wait(NamedTuple):
+class PendingRequest(NamedTuple):
     """A request in progress."""
 
     api_key: int | None
     """None if the client has not authenticated yet."""
-    for_s: float
-    work: object
+    elapsed_s: float
+    coroutine: object
 
 
-class Waits:
+class SlowRequestLog:
     """Remembers when each kind of wait is due to be logged again. Event loop thread only."""
 
     def __init__(self) -> None:
         self._next_s: dict[tuple[str, str], float] = {}
 
-    def look(self, requests: Iterable[Wait]) -> None:
+    def report(self, requests: Iterable[PendingRequest]) -> None:
         """Take all requests in progress, and log one line for each API and place with slow requests."""
         found: dict[tuple[str, str], list[float]] = {}
         for request in requests:
-            if request.for_s >= LONG_S and request.api_key not in _BLOCKING_APIS:
+            if request.elapsed_s >= SLOW_REQUEST_S and request.api_key not in _BLOCKING_APIS:
                 name = "?" if request.api_key is None else ApiKey(request.api_key).name
-                found.setdefault((name, stands_at(request.work)), []).append(request.for_s)
+                found.setdefault((name, describe_await_chain(request.coroutine)), []).append(request.elapsed_s)
         self._next_s = {kind: self._next_s.get(kind, 0.0) for kind in found}
         for kind, seconds in found.items():
             longest_s = max(seconds)
@@ -49,7 +49,7 @@ class Waits:
                 log.warning("requests are slow to complete", extra=fields)
 
 
-def stands_at(coroutine: object) -> str:
+def describe_await_chain(coroutine: object) -> str:
     """Return the names of the coroutines that *coroutine* is awaiting, outermost first and starting with itself."""
     names: list[str] = []
     step: Any = coroutine

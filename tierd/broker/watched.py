@@ -9,32 +9,32 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
-from tierd.broker.archived import Archived
+from tierd.broker.archived import ArchivedTopics
 from tierd.broker.partition import Partition
-from tierd.broker.partitions import Partitions
-from tierd.broker.tails import Tails
+from tierd.broker.partitions import PartitionManager
+from tierd.broker.tails import TailReaders
 from tierd.config.topic import TopicSettings
 from tierd.remote.view import ArchivedPartition, ArchivedTopic, RemotePartition
 from tierd.storage.directory import LogDirectory
 from tierd.storage.epochs import EpochEntry
-from tierd.storage.followed import FollowedLog, FollowedLogs, InBucket
+from tierd.storage.followed import FollowedLog, FollowedLogPool, RemoteLogState
 from tierd.storage.log import Log
 from tierd.storage.view import FollowedPartition
 
 
-class Watched:
+class WatchedTopics:
     """Receives the remote state through `show`, as in archive mode, and Kafka's local files through `follow`."""
 
-    def __init__(self, partitions: Partitions, data_dir: LogDirectory) -> None:
+    def __init__(self, partitions: PartitionManager, data_dir: LogDirectory) -> None:
         """*data_dir* is the data directory of tierd's own internal topics."""
         self._partitions = partitions
-        self._logs = FollowedLogs(data_dir.context, data_dir.path, self._read_at_end)
-        self._archived = Archived(partitions, self._log)
+        self._logs = FollowedLogPool(data_dir.context, data_dir.path, self._read_at_end)
+        self._archived = ArchivedTopics(partitions, self._log)
         self._bucket: dict[Uuid, ArchivedTopic] = {}
         self._local: defaultdict[Uuid, dict[int, FollowedPartition]] = defaultdict(dict)
         """The partitions that have a replica on this broker."""
         self._served: dict[Uuid, ArchivedTopic] = {}
-        self.tails = Tails()
+        self.tails = TailReaders()
 
     def show(self, topics: Iterable[ArchivedTopic], gone: Iterable[Uuid]) -> None:
         """Add or update the remote state of *topics*, and remove that of the ids in *gone*."""
@@ -126,7 +126,7 @@ class Watched:
     def _read_at_end(self, log: FollowedLog) -> None:
         partition = self._partition(PartitionId(log.topic_id, log.name.partition))
         if partition is not None:
-            self.tails.read(partition)
+            self.tails.record_read(partition)
 
 
 def _empty_partition(part: PartitionId) -> ArchivedPartition:
@@ -135,6 +135,6 @@ def _empty_partition(part: PartitionId) -> ArchivedPartition:
     return ArchivedPartition(remote=remote, log_start=0, readable_to=0, log_end=0, epochs=())
 
 
-def _in_bucket(state: ArchivedPartition) -> InBucket:
+def _in_bucket(state: ArchivedPartition) -> RemoteLogState:
     epochs = tuple(EpochEntry(epoch.epoch, epoch.start) for epoch in state.epochs)
-    return InBucket(state.log_start, state.log_end, state.last_stable, epochs, state.awaited)
+    return RemoteLogState(state.log_start, state.log_end, state.last_stable, epochs, state.awaited)

@@ -11,7 +11,7 @@ from tierd.config.state_files import TIERER_LOCK
 
 
 @contextmanager
-def alone_in(state_dir: Path, message: str) -> Iterator[None]:
+def lock_state_dir(state_dir: Path, message: str) -> Iterator[None]:
     """Hold the tierer's lock, or raise StartRefused with *message*. A daemon that starts meanwhile waits for it."""
     fd = os.open(state_dir / TIERER_LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:

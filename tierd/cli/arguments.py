@@ -12,7 +12,7 @@ _OFFSETS = re.compile(r"(?P<first>[0-9]{1,18})(-(?P<last>[0-9]{1,18}))?")
 _MONTH = re.compile(r"[0-9]{4}-(0[1-9]|1[0-2])")
 
 
-class Partition(click.ParamType[tuple[str, int]]):
+class PartitionType(click.ParamType[tuple[str, int]]):
     """A topic and partition number, such as `orders-0`."""
 
     name = "partition"
@@ -24,7 +24,7 @@ class Partition(click.ParamType[tuple[str, int]]):
         return match["topic"], int(match["partition"])
 
 
-class Offsets(click.ParamType[tuple[int, int]]):
+class OffsetRangeType(click.ParamType[tuple[int, int]]):
     """An inclusive offset range, such as `100-199`, as reports print it. It is converted to a half-open range."""
 
     name = "offsets"
@@ -36,7 +36,7 @@ class Offsets(click.ParamType[tuple[int, int]]):
         return int(match["first"]), int(match["last"] or match["first"]) + 1
 
 
-class Percent(click.ParamType[float]):
+class PercentType(click.ParamType[float]):
     """A percentage, such as `12.5%` or `12.5`."""
 
     name = "percent"
@@ -51,7 +51,7 @@ class Percent(click.ParamType[float]):
         return percent
 
 
-class Bytes(click.ParamType[int]):
+class SizeType(click.ParamType[int]):
     """A size of at least *minimum* bytes, such as `10GiB` or `1024`."""
 
     name = "bytes"
@@ -69,7 +69,7 @@ class Bytes(click.ParamType[int]):
         return size
 
 
-class Duration(click.ParamType[int]):
+class DurationType(click.ParamType[int]):
     """A duration, such as `7d`, or a number of milliseconds."""
 
     name = "duration"
@@ -86,7 +86,7 @@ class Duration(click.ParamType[int]):
         return duration_ms
 
 
-class Month(click.ParamType[str]):
+class MonthType(click.ParamType[str]):
     """A calendar month, such as `2026-12`."""
 
     name = "month"

@@ -10,9 +10,9 @@ from tierd.base.clock import SystemClock
 from tierd.base.errors import StartRefused
 from tierd.base.exits import Exit
 from tierd.broker.registry import Registry
-from tierd.cli.places import dry_run_option, json_option, place_options, set_option
+from tierd.cli.places import dry_run_option, json_option, location_options, set_option
 from tierd.cli.screen import print_json
-from tierd.config.load import Options, load
+from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import OWN, Settings
 from tierd.config.state_files import REGISTRY
 from tierd.daemon.assign_ids import Assignment, IdOrigin, assign_topic_ids
@@ -33,13 +33,13 @@ _ORIGINS = {
 
 
 @click.command("assign-ids", epilog="Example: tierd assign-ids --data data --dry-run")
-@place_options
+@location_options
 @click.option("--remote", metavar="URL", help="Bucket URL. Default: the one stored in the state directory.")
 @click.option("--topic", "topics", metavar="PATTERN", multiple=True, help="Select matching topics; may be repeated.")
 @set_option
 @dry_run_option
 @json_option
-def assign_ids(options: Options, topics: tuple[str, ...], dry_run: bool, as_json: bool) -> int:
+def assign_ids(options: CommandLineOptions, topics: tuple[str, ...], dry_run: bool, as_json: bool) -> int:
     """Write a topic id to every partition directory that has none, so that tierd can append to it and archive it.
 
     Stop tierd and Kafka first. With a bucket, a topic that continues an imported or watched one gets the same id, even

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from tierd.base.errors import TierdError, Usage
+from tierd.base.errors import TierdError, UsageError
 from tierd.base.exits import Exit
-from tierd.ipc.address import address_of
+from tierd.ipc.address import socket_address
 
 
 class NotRunning(TierdError):
@@ -20,14 +20,16 @@ class NotRunning(TierdError):
         super().__init__(f"no daemon is running (cannot connect to {path}); start it with `tierd serve`")
 
 
-class NoPlace(NotRunning, Usage):
+class NoStateDirectory(NotRunning, UsageError):
     """The state directory does not exist, which usually means that its path was mistyped."""
 
     def __init__(self, path: Path) -> None:
-        Usage.__init__(self, f"no daemon is running: no state directory at {path.parent}; check --data, --state or -c")
+        UsageError.__init__(
+            self, f"no daemon is running: no state directory at {path.parent}; check --data, --state or -c"
+        )
 
 
-class Refused(TierdError):
+class RequestFailed(TierdError):
     """The daemon returned an error. `exit` is the exit code that it reported."""
 
     def __init__(self, text: str, code: int) -> None:
@@ -41,7 +43,7 @@ class Reply:
     exit: int
 
 
-def ask(
+def send_request(
     path: Path, command: str, /, *, on_progress: Callable[[Mapping[str, Any]], None] = lambda _: None, **fields: object
 ) -> Reply:
     """Send one request and wait for its result without a timeout. Raise NotRunning or RequestFailed."""
@@ -54,22 +56,22 @@ def ask(
                 if "progress" in response:
                     on_progress(response["progress"])
                 elif "error" in response:
-                    raise Refused(response["error"], response["exit"])
+                    raise RequestFailed(response["error"], response["exit"])
                 else:
                     return Reply(response["result"], response["exit"])
         except ConnectionError:
             pass  # handled like a connection that closes without a response
-    raise Refused("the daemon exited before it responded", Exit.FAILED)
+    raise RequestFailed("the daemon exited before it responded", Exit.FAILED)
 
 
 def _connect(path: Path) -> socket.socket:
     connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
-        with address_of(path) as address:
+        with socket_address(path) as address:
             connection.connect(address)
     except (FileNotFoundError, NotADirectoryError, ConnectionRefusedError):
         connection.close()
-        raise (NotRunning if path.parent.is_dir() else NoPlace)(path) from None
+        raise (NotRunning if path.parent.is_dir() else NoStateDirectory)(path) from None
     except PermissionError as error:
         connection.close()
         user = "the user that runs tierd"

@@ -5,22 +5,22 @@ from dataclasses import dataclass
 
 import click
 
-from tierd.base.errors import StartRefused, Usage
-from tierd.broker.sasl.mechanisms import tokens_of
-from tierd.broker.tls.contexts import TlsSide
-from tierd.cli.client import ask
-from tierd.cli.places import json_option, place_options, set_option
+from tierd.base.errors import StartRefused, UsageError
+from tierd.broker.sasl.mechanisms import load_token_validator
+from tierd.broker.tls.contexts import TlsListenerConfig
+from tierd.cli.client import send_request
+from tierd.cli.places import json_option, location_options, set_option
 from tierd.cli.screen import print_json
-from tierd.config.explain import cautions
+from tierd.config.explain import find_warnings
 from tierd.config.listeners import Endpoint
-from tierd.config.load import Options, SettingsError, load
-from tierd.config.model import Settings, Where, daemon_settings
-from tierd.config.problem import Problem
+from tierd.config.load import CommandLineOptions, SettingsError, load
+from tierd.config.model import SettingField, Settings, daemon_settings
+from tierd.config.problem import SettingProblem
 from tierd.config.reload import UNCHANGED, Change
 from tierd.config.section import Section
 from tierd.config.topic_rules import BY_NAME
-from tierd.config.values import shown, value_of
-from tierd.remote.keyring import load_ring
+from tierd.config.values import format_value, get_value
+from tierd.remote.keyring import load_key_ring
 
 
 @click.group("config", epilog="Example: tierd config check -c tierd.toml")
@@ -29,10 +29,10 @@ def config() -> None:
 
 
 @config.command("check", epilog="Example: tierd config check -c tierd.toml")
-@place_options
+@location_options
 @set_option
 @json_option
-def check(options: Options, as_json: bool) -> int:
+def check(options: CommandLineOptions, as_json: bool) -> int:
     """Report every invalid setting with its value and the allowed range.
 
     Settings that are valid but probably unintended are reported as cautions and do not affect the exit code. Exits with
@@ -51,7 +51,7 @@ def check(options: Options, as_json: bool) -> int:
             print_json({"problems": rows, "cautions": []})
             return 2
         raise
-    warnings = cautions(settings)
+    warnings = find_warnings(settings)
     if as_json:
         print_json({"problems": [], "cautions": warnings})
         return 0
@@ -61,30 +61,30 @@ def check(options: Options, as_json: bool) -> int:
     return 0
 
 
-def _file_problems(settings: Settings) -> Iterator[Problem]:
+def _file_problems(settings: Settings) -> Iterator[SettingProblem]:
     """Yield a problem for each TLS, token or encryption key file that cannot be used."""
     for name, endpoint in settings.endpoints.items():
         path = f"listeners.{name}" if name in settings.listeners else "listener"
         try:
             if endpoint.speaks_tls:
-                TlsSide(endpoint.tls)
+                TlsListenerConfig(endpoint.tls)
             if endpoint.asks_sasl:
-                tokens_of(endpoint.sasl)
+                load_token_validator(endpoint.sasl)
         except StartRefused as error:
-            yield Problem(path, None, str(error))
+            yield SettingProblem(path, None, str(error))
     try:
-        load_ring(settings.remote.encryption.key_files)
+        load_key_ring(settings.remote.encryption.key_files)
     except StartRefused as error:
-        yield Problem("remote.encryption.key.files", None, str(error))
+        yield SettingProblem("remote.encryption.key.files", None, str(error))
 
 
 @config.command("show", epilog="Example: tierd config show -c tierd.toml --effective")
-@place_options
+@location_options
 @set_option
 @click.option("--effective", is_flag=True, help="Include settings that have their default value.")
 @click.option("--topic", metavar="NAME", help="Show the settings of this topic, from the file and --set.")
 @json_option
-def show(options: Options, effective: bool, topic: str | None, as_json: bool) -> int:
+def show(options: CommandLineOptions, effective: bool, topic: str | None, as_json: bool) -> int:
     """Print the configured settings, or all settings with --effective.
 
     Secrets are never printed. Topic settings made by Kafka clients are not included.
@@ -103,9 +103,9 @@ def show(options: Options, effective: bool, topic: str | None, as_json: bool) ->
 
 
 @config.command("reload", epilog="Example: tierd config reload -c tierd.toml")
-@place_options
+@location_options
 @json_option
-def reload(options: Options, as_json: bool) -> int:
+def reload(options: CommandLineOptions, as_json: bool) -> int:
     """Make the running daemon reload its configuration file, as SIGHUP does, and print what changed.
 
     Changes that need a restart are listed. Exits with 2 if the file is invalid; no setting is changed in that case.
@@ -113,8 +113,8 @@ def reload(options: Options, as_json: bool) -> int:
     try:
         socket = load(options).control_socket
     except SettingsError as error:
-        raise Usage(f"{UNCHANGED}:\n{error}") from error
-    reply = ask(socket, "reload")
+        raise UsageError(f"{UNCHANGED}:\n{error}") from error
+    reply = send_request(socket, "reload")
     if as_json:
         print_json(reply.result)
         return reply.exit
@@ -145,11 +145,11 @@ def _daemon_rows(settings: Settings, effective: bool) -> Iterator[_SettingRow]:
             yield from _daemon_row(location, endpoint, path, effective)
 
 
-def _daemon_row(location: Where, section: Section, path: str, effective: bool) -> Iterator[_SettingRow]:
-    value = value_of(location, section)
+def _daemon_row(location: SettingField, section: Section, path: str, effective: bool) -> Iterator[_SettingRow]:
+    value = get_value(location, section)
     is_default = not location.required and value == location.default
     if effective or not is_default:
-        text = shown(location, value)
+        text = format_value(location, value)
         plain = value if isinstance(value, int | float) else None if value is None else text
         yield _SettingRow(path, text, plain, "built in" if is_default else "")
 

@@ -4,15 +4,15 @@ import math
 
 import click
 
-from tierd.cli.client import ask
-from tierd.cli.places import dry_run_option, json_option, place_options
-from tierd.cli.screen import verb_progress
-from tierd.cli.verbs import report
-from tierd.config.load import Options, load
+from tierd.cli.client import send_request
+from tierd.cli.places import dry_run_option, json_option, location_options
+from tierd.cli.screen import progress_bar
+from tierd.cli.verbs import print_result
+from tierd.config.load import CommandLineOptions, load
 
 
 @click.command("copy", epilog="Example: tierd copy --data data --roll --wait")
-@place_options
+@location_options
 @click.option("--wait", is_flag=True, help="Wait until every segment that can be copied is in the bucket.")
 @click.option(
     "--timeout", "timeout_s", metavar="S", type=click.FloatRange(min=0), help="With --wait: timeout in seconds."
@@ -20,7 +20,9 @@ from tierd.config.load import Options, load
 @click.option("--roll", is_flag=True, help="Roll active segments first, so that they are copied too.")
 @dry_run_option
 @json_option
-def copy(options: Options, wait: bool, timeout_s: float | None, roll: bool, dry_run: bool, as_json: bool) -> int:
+def copy(
+    options: CommandLineOptions, wait: bool, timeout_s: float | None, roll: bool, dry_run: bool, as_json: bool
+) -> int:
     """Copy all eligible closed segments to the bucket now.
 
     Without --wait, the uploads are queued and the command returns. With --wait, the exit code is 0 only if all closed
@@ -34,7 +36,9 @@ def copy(options: Options, wait: bool, timeout_s: float | None, roll: bool, dry_
         raise click.UsageError("--timeout must be a finite number of seconds")
     socket = load(options).control_socket
     timeout_ms = None if timeout_s is None else int(timeout_s * 1000)
-    with verb_progress("copy") as show:
-        reply = ask(socket, "copy", on_progress=show, wait=wait, roll=roll, timeout_ms=timeout_ms, dry_run=dry_run)
-    report("would be copied" if dry_run else "copied" if wait else "queued", reply, as_json=as_json)
+    with progress_bar("copy") as show:
+        reply = send_request(
+            socket, "copy", on_progress=show, wait=wait, roll=roll, timeout_ms=timeout_ms, dry_run=dry_run
+        )
+    print_result("would be copied" if dry_run else "copied" if wait else "queued", reply, as_json=as_json)
     return reply.exit

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from tierd.base.errors import TierdError
-from tierd.cli.arguments import Month
-from tierd.cli.client import NotRunning, ask
-from tierd.cli.places import json_option, place_options
+from tierd.cli.arguments import MonthType
+from tierd.cli.client import NotRunning, send_request
+from tierd.cli.places import json_option, location_options
 from tierd.cli.screen import money, print_json, size
-from tierd.config.load import Options, load
+from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import Settings
 from tierd.config.state_files import CATALOG, USAGE
 from tierd.storage.database import DatabaseDamaged
@@ -26,10 +26,12 @@ _NO_TOPIC = "(none)"
 
 
 @click.command("cost", epilog="Example: tierd cost --data data --month 2026-11")
-@place_options
-@click.option("--month", metavar="YYYY-MM", type=Month(), help="Month to report, in UTC. Default: the current month.")
+@location_options
+@click.option(
+    "--month", metavar="YYYY-MM", type=MonthType(), help="Month to report, in UTC. Default: the current month."
+)
 @json_option
-def cost(options: Options, month: str | None, as_json: bool) -> int:
+def cost(options: CommandLineOptions, month: str | None, as_json: bool) -> int:
     """Show a month's bucket requests and traffic by topic and operation, their cost, and the monthly storage cost.
 
     Prices come from the prices.* settings. The daemon does not have to be running. Requests made by verify and restore
@@ -37,7 +39,7 @@ def cost(options: Options, month: str | None, as_json: bool) -> int:
     """
     settings = load(options)
     try:
-        document = ask(settings.control_socket, "cost", month=month).result
+        document = send_request(settings.control_socket, "cost", month=month).result
     except NotRunning:
         if not settings.state_dir.exists():
             raise  # a mistyped path must not be reported as free of cost
@@ -60,18 +62,18 @@ def _offline_document(settings: Settings, month: str | None) -> dict[str, Any]:
     rows = _read_usage(settings.state_dir / USAGE, wanted)
     if (settings.state_dir / CATALOG).exists() and not settings.is_archive:
         with closing(Catalog.open(settings.state_dir / CATALOG)) as catalog:
-            stored = [StoredRow(*row) for row in catalog.stored()]
+            stored = [StoredRow(*row) for row in catalog.stored_by_topic()]
     storage_class = settings.remote.s3.storage_class.log  # `.log` objects hold nearly all bytes
     return cost_document(settings.prices, rows, stored, month=wanted, storage_class=storage_class)
 
 
 def _read_usage(path: Path, month: str) -> "list[UsageRow]":
-    from tierd.tiering.usage import UsageBook
+    from tierd.tiering.usage import UsageDatabase
 
     if not path.exists():
         return []
     try:
-        with closing(UsageBook.open(path)) as usage:
+        with closing(UsageDatabase.open(path)) as usage:
             return usage.rows(month)
     except DatabaseDamaged as error:
         raise TierdError(

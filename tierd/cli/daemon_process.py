@@ -16,7 +16,7 @@ READY = "tierd ready on "
 STOP_TIMEOUT_S = 30
 
 
-class DidNotStart(TierdError):
+class DaemonStartFailed(TierdError):
     """The daemon exited before it was ready. The message includes the end of its log."""
 
 
@@ -43,7 +43,7 @@ class DaemonProcess:
         self._stop()
         with self._log.open() as log:
             log_tail = "".join(deque(log, 5))
-        raise DidNotStart(f"tierd did not start:\n{log_tail}".rstrip())
+        raise DaemonStartFailed(f"tierd did not start:\n{log_tail}".rstrip())
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None

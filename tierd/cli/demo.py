@@ -15,10 +15,10 @@ from rich.progress import Progress
 from rich.table import Table
 
 from tierd.base.errors import TierdError
-from tierd.cli.client import ask
+from tierd.cli.client import send_request
 from tierd.cli.daemon_process import DaemonProcess
-from tierd.cli.places import PLACE, json_option
-from tierd.cli.screen import byte_bars, print_json, size, stderr
+from tierd.cli.places import PATH, json_option
+from tierd.cli.screen import print_json, progress_bars, size, stderr_console
 from tierd.config.topic import MIB
 from tierd.config.units import show_bytes
 
@@ -52,14 +52,14 @@ class _Workload:
 @click.option(
     "--mib", default=256, show_default=True, type=click.IntRange(16, 1 << 20), help="Data to produce, in MiB."
 )
-@click.option("--dir", "keep_dir", metavar="DIR", type=PLACE, help="Use this empty directory and keep its contents.")
+@click.option("--dir", "keep_dir", metavar="DIR", type=PATH, help="Use this empty directory and keep its contents.")
 @json_option
 def demo(mib: int, keep_dir: Path | None, as_json: bool) -> int:
     """Start tierd, produce with a Kafka client, wait until the segments are tiered, and verify every record."""
     from tierd.cli import demo_traffic as traffic  # confluent-kafka is slow to import
 
     workload = _Workload(mib * MIB // traffic.RECORD_BYTES, traffic.PARTITIONS, traffic.RECORD_BYTES)
-    with _work_directory(keep_dir) as directory, _daemon(directory, workload) as daemon, byte_bars() as bars:
+    with _work_directory(keep_dir) as directory, _daemon(directory, workload) as daemon, progress_bars() as bars:
         report = _Demo(daemon, workload, bars).report()
     if as_json:
         print_json(report)
@@ -121,7 +121,7 @@ class _Demo:
         self._bars.update(self._produced_bar, completed=self._total)
         produced_s = time.monotonic()
         self._print(f"produced {size(self._total)}, {self._workload.records} records")
-        ask(
+        send_request(
             self._daemon.control,
             "copy",
             wait=True,
@@ -161,7 +161,7 @@ class _Demo:
             self._poll_status()
 
     def _poll_status(self) -> list[dict[str, Any]]:
-        partitions = ask(self._daemon.control, "status").result["partitions"]
+        partitions = send_request(self._daemon.control, "status").result["partitions"]
         rows = sorted((row for row in partitions if row["topic"] == TOPIC), key=lambda row: int(row["partition"]))
         self._bars.update(self._remote_bar, completed=sum(row["remote_bytes"] or 0 for row in rows))
         self._bars.update(self._local_bar, completed=sum(row["local_bytes"] for row in rows))
@@ -205,4 +205,4 @@ def _print_report(report: dict[str, Any]) -> None:
 
 
 def _print_stderr(text: str) -> None:
-    stderr().print(text, highlight=False, soft_wrap=True)
+    stderr_console().print(text, highlight=False, soft_wrap=True)

@@ -30,7 +30,7 @@ class TrafficFailed(TierdError):
 
 
 @dataclass(slots=True)
-class Tally:
+class ReadCounts:
     """Counts of the consumed records, by the tier that they were read from."""
 
     remote_records: int = 0
@@ -93,10 +93,10 @@ def _flush(producer: Producer, report_progress: Callable[[], None]) -> None:
             raise TrafficFailed(f"{pending} records were not acknowledged within {_IDLE_TIMEOUT_S:.0f} s")
 
 
-def consume(address: str, topic: str, records: int, local_starts: Mapping[int, int], on_bytes: OnBytes) -> Tally:
+def consume(address: str, topic: str, records: int, local_starts: Mapping[int, int], on_bytes: OnBytes) -> ReadCounts:
     """Consume every record from offset 0 and compare it with what was sent. Raise TrafficFailed."""
     consumer = Consumer({"bootstrap.servers": address, "group.id": "tierd-demo", "enable.auto.commit": False})
-    tally = Tally()
+    tally = ReadCounts()
     try:
         consumer.assign([TopicPartition(topic, number, 0) for number in range(PARTITIONS)])
         while tally.records < records:
@@ -105,7 +105,7 @@ def consume(address: str, topic: str, records: int, local_starts: Mapping[int, i
             if not messages:
                 raise TrafficFailed(f"{records - tally.records} of {records} records were not received")
             for message in messages:
-                check(message, tally, local_starts)
+                check_record(message, tally, local_starts)
             on_bytes(tally.remote_bytes + tally.local_bytes)
     finally:
         consumer.close()
@@ -126,7 +126,7 @@ class _Message(Protocol):
     def value(self) -> str | bytes | None: ...
 
 
-def check(message: _Message, tally: Tally, local_starts: Mapping[int, int]) -> None:
+def check_record(message: _Message, tally: ReadCounts, local_starts: Mapping[int, int]) -> None:
     """Count the record. Raise TrafficFailed if it is not the next one that was sent to its partition."""
     error, value, partition, offset = message.error(), message.value(), message.partition(), message.offset()
     if error is not None:

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import click
 
-from tierd.storage.dump import Line, as_json, as_text, dump_file, files_under
+from tierd.storage.dump import DumpLine, as_json, as_text, dump_file, files_under
 
 
 @click.command("dump", epilog="Example: tierd dump --records data/orders-0")
@@ -31,9 +31,9 @@ def dump(context: click.Context, paths: tuple[Path, ...], json_lines: bool, reco
     context.exit(1 if damaged else 0)
 
 
-def _read_entries(path: Path, records: bool) -> Iterator[Line]:
+def _read_entries(path: Path, records: bool) -> Iterator[DumpLine]:
     try:
         yield from dump_file(path, records=records)
     except OSError as error:
         # A running broker may delete a file after it was listed. Continue with the other files.
-        yield Line("problem", {"position": 0, "reason": error.strerror or str(error)})
+        yield DumpLine("problem", {"position": 0, "reason": error.strerror or str(error)})

@@ -2,24 +2,24 @@
 
 import click
 
-from tierd.cli.client import ask
-from tierd.cli.places import dry_run_option, json_option, place_options
-from tierd.cli.screen import verb_progress
-from tierd.cli.verbs import report
-from tierd.config.load import Options, load
+from tierd.cli.client import send_request
+from tierd.cli.places import dry_run_option, json_option, location_options
+from tierd.cli.screen import progress_bar
+from tierd.cli.verbs import print_result
+from tierd.config.load import CommandLineOptions, load
 
 
 @click.command("evict", epilog="Example: tierd evict --data data --dry-run")
-@place_options
+@location_options
 @dry_run_option
 @json_option
-def evict(options: Options, dry_run: bool, as_json: bool) -> int:
+def evict(options: CommandLineOptions, dry_run: bool, as_json: bool) -> int:
     """Delete every local segment that is committed to the bucket, regardless of local retention.
 
     Segments that are not copied yet are kept, which is not an error. Exits with 5 if the bucket is not claimed.
     """
     socket = load(options).control_socket
-    with verb_progress("evict") as show:
-        reply = ask(socket, "evict", on_progress=show, dry_run=dry_run)
-    report("would be evicted" if dry_run else "evicted", reply, as_json=as_json)
+    with progress_bar("evict") as show:
+        reply = send_request(socket, "evict", on_progress=show, dry_run=dry_run)
+    print_result("would be evicted" if dry_run else "evicted", reply, as_json=as_json)
     return reply.exit

@@ -22,25 +22,25 @@ from tierd.cli.places import (
     require_bucket_url,
     set_option,
 )
-from tierd.cli.screen import print_json, size, verb_progress
-from tierd.cli.surveying import survey
-from tierd.config.load import Options, load
+from tierd.cli.screen import print_json, progress_bar, size
+from tierd.cli.surveying import scan_bucket
+from tierd.config.load import CommandLineOptions, load
 from tierd.remote.open import Bucket
 from tierd.storage.dirlock import DirectoryLock
 from tierd.storage.disk import PosixDisk
-from tierd.storage.folders import make_folder
+from tierd.storage.folders import make_directory
 from tierd.tiering.handover.export import (
     DeletedPartition,
-    Export,
     ExportedPartition,
-    Unreadable,
-    batches,
-    make_values,
+    ExportPlan,
+    SkippedSegment,
+    encode_batches,
+    encode_values,
     plan_export,
 )
 from tierd.tiering.handover.records import PARTITIONS, TOPIC, metadata_partition
 from tierd.tiering.restore.fresh import make_partition
-from tierd.tiering.restore.partition import under_way
+from tierd.tiering.restore.partition import staging_path
 
 _THREADS = 8
 _PATH = click.Path(path_type=Path)
@@ -71,7 +71,7 @@ def _parse_topic_id(_context: click.Context, _option: click.Parameter, text: str
 @json_option
 @pass_options
 def export_metadata(
-    options: Options,
+    options: CommandLineOptions,
     to: Path,
     topics: tuple[str, ...],
     partitions: int,
@@ -91,10 +91,10 @@ def export_metadata(
     settings = load(replace(options, data=(to,)))
     url, target = require_bucket_url(settings), settings.data_dirs[0]
     _check_topic_absent(target)
-    with survey(settings, url) as bucket_survey:
+    with scan_bucket(settings, url) as bucket_survey:
         export = plan_export(bucket_survey, topics)
         document = _document(bucket_survey.bucket, export, partitions, dry_run=dry_run)
-        unreadable: Sequence[Unreadable] = ()
+        unreadable: Sequence[SkippedSegment] = ()
         if not dry_run:
             topic_id = topic_id or Uuid(token_bytes(ID_BYTES))
             unreadable = _write_partitions(bucket_survey.bucket, export, target, topic_id, partitions, broker_id)
@@ -117,15 +117,15 @@ def _check_topic_absent(target: Path) -> None:
 
 
 def _write_partitions(
-    bucket: Bucket, export: Export, target: Path, topic_id: Uuid, partitions: int, node_id: int
-) -> Sequence[Unreadable]:
+    bucket: Bucket, export: ExportPlan, target: Path, topic_id: Uuid, partitions: int, node_id: int
+) -> Sequence[SkippedSegment]:
     """Write the partitions. Raise RemoteUnavailable (before any write), StartRefused, DiskFull or OSError."""
     disk, now_ms = PosixDisk(), SystemClock().now_ms()
-    make_folder(disk, target)
+    make_directory(disk, target)
     lock = DirectoryLock(target)
     try:
-        with verb_progress("export-metadata") as show:
-            encoded = make_values(
+        with progress_bar("export-metadata") as show:
+            encoded = encode_values(
                 bucket,
                 export,
                 partitions=partitions,
@@ -136,8 +136,8 @@ def _write_partitions(
             )
         for number in range(partitions):
             name = TopicPartition(TOPIC, number)
-            _remove_leftovers(disk, under_way(target, name, topic_id))
-            make_partition(disk, target, name, topic_id, batches(encoded.values.get(number, []), now_ms))
+            _remove_leftovers(disk, staging_path(target, name, topic_id))
+            make_partition(disk, target, name, topic_id, encode_batches(encoded.values.get(number, []), now_ms))
         return encoded.unreadable
     finally:
         lock.release()
@@ -151,12 +151,12 @@ def _remove_leftovers(disk: Disk, folder: Path) -> None:
         disk.rmdir(folder)
 
 
-def _progress(export: Export, done: int) -> Mapping[str, Any]:
+def _progress(export: ExportPlan, done: int) -> Mapping[str, Any]:
     total = export.segments
     return {"segments_done": done, "segments": total, "bytes_done": done, "bytes": total, "detail": "read"}
 
 
-def _document(bucket: Bucket, export: Export, partitions: int, *, dry_run: bool) -> dict[str, Any]:
+def _document(bucket: Bucket, export: ExportPlan, partitions: int, *, dry_run: bool) -> dict[str, Any]:
     """Return the --json document. End offsets are exclusive."""
     return {
         "url": bucket.url,
@@ -196,7 +196,7 @@ def _deleted_row(deleted: DeletedPartition, partitions: int) -> dict[str, Any]:
 
 
 def _print_report(
-    export: Export, unreadable: Sequence[Unreadable], target: Path, partitions: int, *, dry_run: bool
+    export: ExportPlan, unreadable: Sequence[SkippedSegment], target: Path, partitions: int, *, dry_run: bool
 ) -> None:
     for partition in export.partitions:
         where = f"{TOPIC}-{metadata_partition(partition.part, partitions)}"

@@ -8,11 +8,11 @@ from typing import Any
 
 import click
 
-from tierd.cli.arguments import Offsets, Partition
-from tierd.cli.client import Reply, ask
-from tierd.cli.places import dry_run_option, json_option, place_options
+from tierd.cli.arguments import OffsetRangeType, PartitionType
+from tierd.cli.client import Reply, send_request
+from tierd.cli.places import dry_run_option, json_option, location_options
 from tierd.cli.screen import print_json
-from tierd.config.load import Options, load
+from tierd.config.load import CommandLineOptions, load
 
 
 @click.group("gaps", epilog="Example: tierd gaps list --data data")
@@ -21,25 +21,27 @@ def gaps() -> None:
 
 
 @gaps.command("list", epilog="Example: tierd gaps list --data data")
-@place_options
+@location_options
 @json_option
-def list_(options: Options, as_json: bool) -> int:
+def list_(options: CommandLineOptions, as_json: bool) -> int:
     """List the missing offset ranges, including those already accepted."""
-    reply = ask(load(options).control_socket, "gaps")
+    reply = send_request(load(options).control_socket, "gaps")
     _print_gaps(reply, as_json=as_json)
     return reply.exit
 
 
 @gaps.command("accept", epilog="Example: tierd gaps accept orders-0 --data data --why 'deleted by mistake'")
-@click.argument("partition", metavar="TOPIC-PARTITION", type=Partition())
-@place_options
-@click.option("--offsets", metavar="FIRST-LAST", type=Offsets(), help="Accept only this range. Default: all gaps.")
+@click.argument("partition", metavar="TOPIC-PARTITION", type=PartitionType())
+@location_options
+@click.option(
+    "--offsets", metavar="FIRST-LAST", type=OffsetRangeType(), help="Accept only this range. Default: all gaps."
+)
 @click.option("--why", metavar="TEXT", required=True, help="Reason for the loss; stored in the bucket.")
 @click.option("--who", metavar="NAME", help="Who accepts the loss. Default: USER@HOST.")
 @dry_run_option
 @json_option
 def accept(
-    options: Options,
+    options: CommandLineOptions,
     partition: tuple[str, int],
     offsets: tuple[int, int] | None,
     why: str,
@@ -54,7 +56,7 @@ def accept(
     """
     if not why.strip():
         raise click.UsageError("--why must not be empty")
-    reply = ask(
+    reply = send_request(
         load(options).control_socket,
         "accept_gap",
         topic=partition[0],

@@ -13,30 +13,30 @@ from typing import Any
 import click
 
 from tierd.base.clock import SystemClock
-from tierd.base.errors import StartRefused, Usage
+from tierd.base.errors import StartRefused, UsageError
 from tierd.base.exits import Exit
 from tierd.base.ids import ID_BYTES, TopicPartition, Uuid
-from tierd.cli.alone import alone_in
+from tierd.cli.alone import lock_state_dir
 from tierd.cli.places import config_option, dry_run_option, json_option, pass_options, set_option
-from tierd.cli.screen import print_json, size, verb_progress
-from tierd.config.load import Options, load
+from tierd.cli.screen import print_json, progress_bar, size
+from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import Settings
 from tierd.config.state_files import CATALOG, REGISTRY
 from tierd.daemon.offline.state_reader import require_directories
 from tierd.remote.failures import printable
-from tierd.remote.keyring import load_ring
-from tierd.remote.open import Bucket, limits_of, open_store, parse_location
+from tierd.remote.keyring import load_key_ring
+from tierd.remote.open import Bucket, create_limits, open_store, parse_location
 from tierd.storage.disk import PosixDisk
-from tierd.storage.folders import make_folder
+from tierd.storage.folders import make_directory
 from tierd.tiering.catalog import Catalog
-from tierd.tiering.forecast import copy_requests
+from tierd.tiering.forecast import count_upload_requests
 from tierd.tiering.importing.dry_run import plan_import
 from tierd.tiering.importing.report import ImportReport
 from tierd.tiering.importing.run import run_import
 from tierd.tiering.importing.source import Notice, Sources, find_sources
 from tierd.tiering.importing.staging import Upload
 from tierd.tiering.options import TiererOptions
-from tierd.tiering.verbs import Outcome, VerbProgress
+from tierd.tiering.verbs import CommandProgress, Outcome
 
 _HOLDER = "import_id"
 _PATH = click.Path(path_type=Path)
@@ -55,7 +55,12 @@ _PATH = click.Path(path_type=Path)
 @json_option
 @pass_options
 def import_logs(
-    options: Options, sources: tuple[Path, ...], topics: tuple[str, ...], active: bool, dry_run: bool, as_json: bool
+    options: CommandLineOptions,
+    sources: tuple[Path, ...],
+    topics: tuple[str, ...],
+    active: bool,
+    dry_run: bool,
+    as_json: bool,
 ) -> int:
     """Copy the closed segments of Kafka log directories into a bucket.
 
@@ -98,31 +103,31 @@ def _check_outside_sources(directories: Sequence[Path], settings: Settings) -> N
     for option, path in written.items():
         for directory in directories:
             if not path.exists() and path.resolve().is_relative_to(directory.resolve()):
-                raise Usage(f"{option} {path} is inside the source {directory}, which an import must not change")
+                raise UsageError(f"{option} {path} is inside the source {directory}, which an import must not change")
 
 
 def _open_bucket(settings: Settings, clock: SystemClock) -> Bucket:
     remote = settings.remote
     assert remote.url is not None
-    return open_store(remote.url, remote, disk=PosixDisk(), clock=clock, limits=limits_of(remote, clock))
+    return open_store(remote.url, remote, disk=PosixDisk(), clock=clock, limits=create_limits(remote, clock))
 
 
 def _import(settings: Settings, sources: Sources) -> ImportReport:
-    from tierd.daemon.identity import identity  # imports the whole daemon
+    from tierd.daemon.identity import new_identity  # imports the whole daemon
 
     clock, disk, state_dir = SystemClock(), PosixDisk(), settings.state_dir
-    ring = load_ring(settings.remote.encryption.key_files, settings.remote.encryption.active)
-    make_folder(disk, state_dir)
-    with alone_in(state_dir, "another import is running"), verb_progress("import") as show:
+    ring = load_key_ring(settings.remote.encryption.key_files, settings.remote.encryption.active)
+    make_directory(disk, state_dir)
+    with lock_state_dir(state_dir, "another import is running"), progress_bar("import") as show:
 
-        def on_progress(progress: VerbProgress) -> None:
+        def on_progress(progress: CommandProgress) -> None:
             show(asdict(progress) | {"detail": ""})
 
         bucket = replace(_open_bucket(settings, clock), ring=ring)
         catalog = Catalog.open(state_dir / CATALOG)
         holder = catalog.get(_HOLDER) or str(Uuid(os.urandom(ID_BYTES)))
         catalog.put(_HOLDER, holder)
-        owner = identity(Uuid.parse(holder), state_dir.stat().st_ino)
+        owner = new_identity(Uuid.parse(holder), state_dir.stat().st_ino)
         options = TiererOptions(remote=settings.remote, state_dir=state_dir)
         return asyncio.run(run_import(options, clock, disk, bucket, catalog, sources, owner, on_progress))
 
@@ -141,7 +146,7 @@ def _dry_run(settings: Settings, sources: Sources, *, as_json: bool) -> int:
         report = plan_import(sources, open_bucket, catalog, PosixDisk(), clock.now_ms())
     requests: Counter[str] = Counter()
     for upload in (upload for uploads in report.planned.values() for upload in uploads if upload.size_bytes):
-        requests += copy_requests(upload.size_bytes, settings.remote.part_bytes)
+        requests += count_upload_requests(upload.size_bytes, settings.remote.part_bytes)
     rows = [_plan_row(name, uploads) for name, uploads in report.planned.items()]
     if as_json:
         extra = {"requests": dict(sorted(requests.items())), "planned": rows}

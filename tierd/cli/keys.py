@@ -9,12 +9,12 @@ import click
 from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 
-from tierd.base.errors import Usage
-from tierd.cli.client import ask
-from tierd.cli.places import dry_run_option, json_option, place_options
-from tierd.cli.screen import print_json, size, verb_progress
-from tierd.cli.verbs import report
-from tierd.config.load import Options, load
+from tierd.base.errors import UsageError
+from tierd.cli.client import send_request
+from tierd.cli.places import dry_run_option, json_option, location_options
+from tierd.cli.screen import print_json, progress_bar, size
+from tierd.cli.verbs import print_result
+from tierd.config.load import CommandLineOptions, load
 from tierd.storage.disk import PosixDisk
 
 KEY_BITS = 3072
@@ -26,11 +26,11 @@ def keys() -> None:
 
 
 @keys.command("list", epilog="Example: tierd keys list --data data")
-@place_options
+@location_options
 @json_option
-def list_(options: Options, as_json: bool) -> int:
+def list_(options: CommandLineOptions, as_json: bool) -> int:
     """Show how many segments are encrypted under each key. Remove a key only if it is shown as "not needed"."""
-    rows = ask(load(options).control_socket, "keys").result
+    rows = send_request(load(options).control_socket, "keys").result
     if as_json:
         print_json({"keys": rows})
         return 0
@@ -58,7 +58,7 @@ def add(file: Path, as_json: bool) -> int:
     file = file.absolute()
     public = file.with_name(f"{file.name}.pub")
     if ":" in file.stem:
-        raise Usage(f"{file.stem!r}: a key id must not contain a colon")
+        raise UsageError(f"{file.stem!r}: a key id must not contain a colon")
     key = rsa.generate_private_key(public_exponent=65537, key_size=KEY_BITS)
     _create_file(file, key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()), 0o600)
     _create_file(public, key.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo), 0o644)
@@ -80,7 +80,7 @@ def _create_file(path: Path, pem: bytes, mode: int) -> None:
     try:
         os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode))
     except FileExistsError:
-        raise Usage(f"{path} already exists; choose another name, because an overwritten key is lost") from None
+        raise UsageError(f"{path} already exists; choose another name, because an overwritten key is lost") from None
     disk = PosixDisk()
     disk.write_new(path, pem)
     disk.fsync_file(path)
@@ -88,16 +88,16 @@ def _create_file(path: Path, pem: bytes, mode: int) -> None:
 
 
 @keys.command("rotate", epilog="Example: tierd keys rotate --data data")
-@place_options
+@location_options
 @dry_run_option
 @json_option
-def rotate(options: Options, dry_run: bool, as_json: bool) -> int:
+def rotate(options: CommandLineOptions, dry_run: bool, as_json: bool) -> int:
     """Rewrap the data keys of all encrypted segments with the active key, remote.encryption.key.active.
 
     Only manifests are rewritten. After an interruption, run the command again to continue.
     """
     socket = load(options).control_socket
-    with verb_progress("rotate") as show:
-        reply = ask(socket, "rotate keys", on_progress=show, dry_run=dry_run)
-    report("would be rewrapped" if dry_run else "rewrapped", reply, as_json=as_json)
+    with progress_bar("rotate") as show:
+        reply = send_request(socket, "rotate keys", on_progress=show, dry_run=dry_run)
+    print_result("would be rewrapped" if dry_run else "rewrapped", reply, as_json=as_json)
     return reply.exit

@@ -14,10 +14,10 @@ import click
 
 from tierd import __version__
 from tierd.base.errors import TierdError
-from tierd.base.exits import Exit, exit_of
-from tierd.cli.client import Refused
+from tierd.base.exits import Exit, exit_code_for
+from tierd.cli.client import RequestFailed
 
-VERBS = {
+COMMANDS = {
     "serve": "Run the daemon.",
     "status": "Show each partition's offsets and size in both tiers.",
     "why": "Explain why a segment is not copied, evicted or deleted.",
@@ -55,14 +55,14 @@ EXIT_CODES = {
 }
 
 
-class VerbGroup(click.Group):
+class LazyCommandGroup(click.Group):
     """Loads each command from the function and module of its name, and lists them in the order of COMMANDS."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        return list(VERBS)
+        return list(COMMANDS)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        if cmd_name not in VERBS:
+        if cmd_name not in COMMANDS:
             return None
         name = "import_logs" if cmd_name == "import" else cmd_name.replace("-", "_")
         command = getattr(importlib.import_module(f"tierd.cli.{name}"), name)
@@ -71,22 +71,22 @@ class VerbGroup(click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         with formatter.section("Commands"):
-            formatter.write_dl(list(VERBS.items()))
+            formatter.write_dl(list(COMMANDS.items()))
         with formatter.section("Exit codes"):
             formatter.write_dl([(str(code.value), meaning) for code, meaning in EXIT_CODES.items()])
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        if args[0] not in VERBS:
-            close = get_close_matches(args[0], VERBS, n=1)
-            hint = f"did you mean {close[0]}?" if close else f"the commands are {', '.join(VERBS)}"
+        if args[0] not in COMMANDS:
+            close = get_close_matches(args[0], COMMANDS, n=1)
+            hint = f"did you mean {close[0]}?" if close else f"the commands are {', '.join(COMMANDS)}"
             ctx.fail(f"unknown command {args[0]!r}; {hint}")
         return super().resolve_command(ctx, args)
 
 
 @click.command(
-    cls=VerbGroup,
+    cls=LazyCommandGroup,
     no_args_is_help=False,
     context_settings={"help_option_names": ["-h", "--help"]},
     epilog="Example: tierd serve --data data --remote s3://my-bucket/logs/",
@@ -115,10 +115,10 @@ def run(arguments: Sequence[str]) -> int:
         return error.exit_code
     except click.Abort:
         return _print_error("tierd: interrupted", Exit.FAILED, arguments)
-    except Refused as error:
+    except RequestFailed as error:
         return _print_error(f"tierd: {error}", error.exit, arguments)
     except TierdError as error:
-        return _print_error(f"tierd: {error}", exit_of(error), arguments)
+        return _print_error(f"tierd: {error}", exit_code_for(error), arguments)
     except BrokenPipeError:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # or the flush at exit would fail again
         return Exit.FAILED

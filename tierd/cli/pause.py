@@ -6,25 +6,25 @@ from typing import Any
 
 import click
 
-from tierd.cli.client import ask
-from tierd.cli.places import dry_run_option, json_option, place_options
+from tierd.cli.client import send_request
+from tierd.cli.places import dry_run_option, json_option, location_options
 from tierd.cli.screen import print_json, size
-from tierd.config.load import Options, load
+from tierd.config.load import CommandLineOptions, load
 
 
 @click.command("pause", epilog="Example: tierd pause --data data --why 'network maintenance'")
-@place_options
+@location_options
 @click.option("--why", default="", metavar="TEXT", help="Reason, shown by `tierd status` during the pause.")
 @dry_run_option
 @json_option
-def pause(options: Options, why: str, dry_run: bool, as_json: bool) -> int:
+def pause(options: CommandLineOptions, why: str, dry_run: bool, as_json: bool) -> int:
     """Pause copying to the bucket until `tierd resume`. The pause survives restarts.
 
     Uploads in progress are cancelled and start over after the pause. Remote reads, retention, eviction and metadata
     updates continue. Producers can write as long as there is free disk space.
     """
     socket = load(options).control_socket
-    reply = ask(socket, "pause", why=why, since_ms=time.time_ns() // 1_000_000, dry_run=dry_run)
+    reply = send_request(socket, "pause", why=why, since_ms=time.time_ns() // 1_000_000, dry_run=dry_run)
     if as_json:
         print_json(reply.result)
     else:

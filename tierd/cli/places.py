@@ -8,16 +8,16 @@ from typing import Any
 
 import click
 
-from tierd.base.errors import Usage
-from tierd.config.load import Options
+from tierd.base.errors import UsageError
+from tierd.config.load import CommandLineOptions
 from tierd.config.model import Settings
 
-PLACE = click.Path(path_type=Path, readable=False)
+PATH = click.Path(path_type=Path, readable=False)
 """Readability is checked on open: click would use access(2), which ignores capabilities."""
 
-config_option = click.option("-c", "--config", metavar="FILE", type=PLACE, help="Configuration file (tierd.toml).")
-data_option = click.option("--data", metavar="DIR", type=PLACE, multiple=True, help="Data directory; may be repeated.")
-state_option = click.option("--state", metavar="DIR", type=PLACE, help="State directory. Default: <data>.tierd.")
+config_option = click.option("-c", "--config", metavar="FILE", type=PATH, help="Configuration file (tierd.toml).")
+data_option = click.option("--data", metavar="DIR", type=PATH, multiple=True, help="Data directory; may be repeated.")
+state_option = click.option("--state", metavar="DIR", type=PATH, help="State directory. Default: <data>.tierd.")
 set_option = click.option("--set", "sets", metavar="KEY=VALUE", multiple=True, help="Set any setting; may be repeated.")
 remote_option = click.option("--remote", metavar="URL", help="Bucket URL: s3://BUCKET/PREFIX/ or file:DIR.")
 listen_option = click.option("--listen", metavar="HOST:PORT", help="Address for Kafka clients; port 0 picks any.")
@@ -31,13 +31,13 @@ def pass_options(command: Callable[..., int]) -> Callable[..., int]:
 
     @wraps(command)
     def wrapper(**values: Any) -> int:
-        selected = {field.name: values.pop(field.name) for field in fields(Options) if field.name in values}
-        return command(Options(**selected), **values)
+        selected = {field.name: values.pop(field.name) for field in fields(CommandLineOptions) if field.name in values}
+        return command(CommandLineOptions(**selected), **values)
 
     return wrapper
 
 
-def place_options(command: Callable[..., int]) -> Callable[..., int]:
+def location_options(command: Callable[..., int]) -> Callable[..., int]:
     """Add -c, --data and --state, which locate a daemon and its files, and apply `pass_options`."""
     return config_option(data_option(state_option(pass_options(command))))
 
@@ -49,5 +49,5 @@ def has_files(settings: Settings) -> bool:
 
 def require_bucket_url(settings: Settings) -> str:
     if settings.remote.url is None:
-        raise Usage("no bucket given: pass --remote URL")
+        raise UsageError("no bucket given: pass --remote URL")
     return settings.remote.url

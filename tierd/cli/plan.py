@@ -8,34 +8,34 @@ from typing import Any
 
 import click
 
-from tierd.base.errors import Usage
-from tierd.cli.arguments import Bytes
-from tierd.cli.places import json_option, place_options, set_option
+from tierd.base.errors import UsageError
+from tierd.cli.arguments import SizeType
+from tierd.cli.places import json_option, location_options, set_option
 from tierd.cli.screen import money, print_json, size
-from tierd.config.load import Options, load
+from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import Settings
 from tierd.config.resolve import LOCAL_ONLY_TOPICS
 from tierd.config.state_files import REGISTRY
 from tierd.config.topic import MIB
 from tierd.daemon.offline.state_reader import data_dirs_of, read_registry, require_directories, scan_data_directory
 from tierd.storage import names
-from tierd.tiering.forecast import Assumed, Found, forecast
+from tierd.tiering.forecast import Assumptions, PartitionSizes, forecast_costs
 
 _INDEX_SUFFIXES = (names.Suffix.INDEX, names.Suffix.TIME_INDEX, names.Suffix.TXN_INDEX, names.Suffix.SNAPSHOT)
 
 
 @click.command("plan", epilog="Example: tierd plan --data kafka-logs --per-day 50GiB")
-@place_options
+@location_options
 @set_option
 @click.option(
-    "--rate", metavar="SIZE", type=Bytes(1), default=100 * MIB, help="Upload rate per second. Default: 100MiB."
+    "--rate", metavar="SIZE", type=SizeType(1), default=100 * MIB, help="Upload rate per second. Default: 100MiB."
 )
 @click.option(
-    "--per-day", metavar="SIZE", type=Bytes(), help="Bytes produced per day. Default: from the existing logs."
+    "--per-day", metavar="SIZE", type=SizeType(), help="Bytes produced per day. Default: from the existing logs."
 )
-@click.option("--read-per-day", metavar="SIZE", type=Bytes(), default=0, help="Remote reads per day. Default: 0.")
+@click.option("--read-per-day", metavar="SIZE", type=SizeType(), default=0, help="Remote reads per day. Default: 0.")
 @json_option
-def plan(options: Options, rate: int, per_day: int | None, read_per_day: int, as_json: bool) -> int:
+def plan(options: CommandLineOptions, rate: int, per_day: int | None, read_per_day: int, as_json: bool) -> int:
     """Estimate the time and cost of uploading all closed segments, and the monthly cost from then on.
 
     --data may name the log directories of tierd or of Kafka. They are only read, and no bucket is accessed. Prices come
@@ -44,9 +44,9 @@ def plan(options: Options, rate: int, per_day: int | None, read_per_day: int, as
     settings = load(options)
     partitions = list(_tiered_partitions(settings))
     if not partitions:
-        raise Usage(f"no partitions to copy in {', '.join(map(str, settings.data_dirs)) or 'any data directory'}")
-    assumptions = Assumed(rate_bytes_s=rate, bytes_per_day=per_day, read_per_day=read_per_day)
-    document = forecast(settings.prices, settings.remote, partitions, assumptions)
+        raise UsageError(f"no partitions to copy in {', '.join(map(str, settings.data_dirs)) or 'any data directory'}")
+    assumptions = Assumptions(rate_bytes_s=rate, bytes_per_day=per_day, read_per_day=read_per_day)
+    document = forecast_costs(settings.prices, settings.remote, partitions, assumptions)
     if as_json:
         print_json(document)
     else:
@@ -55,7 +55,7 @@ def plan(options: Options, rate: int, per_day: int | None, read_per_day: int, as
     return 0
 
 
-def _tiered_partitions(settings: Settings) -> Iterator[Found]:
+def _tiered_partitions(settings: Settings) -> Iterator[PartitionSizes]:
     """Yield the partitions that would be tiered."""
     require_directories(data_dirs_of(settings))
     topics, _ = read_registry(settings.state_dir / REGISTRY)
@@ -69,7 +69,7 @@ def _tiered_partitions(settings: Settings) -> Iterator[Found]:
             if name.topic in LOCAL_ONLY_TOPICS or not limits.remote_storage_enable:
                 continue
             *closed, active = local.segments
-            yield Found(
+            yield PartitionSizes(
                 topic=name.topic,
                 closed=tuple((segment.size_bytes, segment.append_ms) for segment in closed),
                 index_bytes=sum(_index_bytes(segment.files.path(), segment.base) for segment in closed),

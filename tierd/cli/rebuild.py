@@ -10,13 +10,13 @@ from typing import Any
 import click
 
 from tierd.base.clock import SystemClock
-from tierd.base.errors import Usage
+from tierd.base.errors import UsageError
 from tierd.base.exits import Exit
 from tierd.base.ids import Uuid
-from tierd.cli.alone import alone_in
-from tierd.cli.places import dry_run_option, json_option, place_options
-from tierd.cli.screen import print_json, size, stderr
-from tierd.config.load import Options, load
+from tierd.cli.alone import lock_state_dir
+from tierd.cli.places import dry_run_option, json_option, location_options
+from tierd.cli.screen import print_json, size, stderr_console
+from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import Settings
 from tierd.config.state_files import ARCHIVE_DATA, CATALOG, REGISTRY
 
@@ -24,10 +24,10 @@ _MAX_LISTED_DIFFERENCES = 1000
 
 
 @click.command("rebuild", epilog="Example: tierd rebuild --data data --dry-run")
-@place_options
+@location_options
 @dry_run_option
 @json_option
-def rebuild(options: Options, dry_run: bool, as_json: bool) -> int:
+def rebuild_catalog(options: CommandLineOptions, dry_run: bool, as_json: bool) -> int:
     """Rebuild the catalog from the bucket, and list how the old catalog differed. Stop tierd first.
 
     tierd also rebuilds a missing catalog at startup, but this command shows its progress and does not claim the bucket.
@@ -35,7 +35,7 @@ def rebuild(options: Options, dry_run: bool, as_json: bool) -> int:
     """
     settings = load(options)
     url, archive_id = _stored_bucket(settings)
-    with alone_in(settings.state_dir, "tierd is running: stop it first"), _progress() as show:
+    with lock_state_dir(settings.state_dir, "tierd is running: stop it first"), _progress() as show:
         result = _rebuild_catalog(settings, url, archive_id, show, dry_run=dry_run)
     if as_json:
         print_json(result)
@@ -50,13 +50,13 @@ def _stored_bucket(settings: Settings) -> tuple[str, Uuid | None]:
     from tierd.daemon import state
 
     if not (settings.state_dir / REGISTRY).exists():
-        raise Usage(f"{settings.state_dir} is not a state directory: check --data, --state or -c")
+        raise UsageError(f"{settings.state_dir} is not a state directory: check --data, --state or -c")
     if (settings.state_dir / ARCHIVE_DATA).is_dir():
-        raise Usage(f"{settings.state_dir} is used in archive mode, which rescans the bucket at every startup")
+        raise UsageError(f"{settings.state_dir} is used in archive mode, which rescans the bucket at every startup")
     with closing(Registry.open(settings.state_dir / REGISTRY)) as registry:
         url, archive_id = state.stored_remote(registry), state.archive_id(registry)
     if url is None:
-        raise Usage(f"{settings.state_dir} has no bucket")
+        raise UsageError(f"{settings.state_dir} has no bucket")
     return url, archive_id
 
 
@@ -67,7 +67,7 @@ def _rebuild_catalog(
     from tierd.daemon.remote_binding import with_stored_remote
     from tierd.remote.open import open_store
     from tierd.storage.disk import PosixDisk
-    from tierd.tiering.rebuild import put_in_place, rebuild
+    from tierd.tiering.rebuild import install_catalog, rebuild_catalog
 
     clock, disk, old = SystemClock(), PosixDisk(), settings.state_dir / CATALOG
     stored = with_stored_remote(settings.model_copy(update={"remote": settings.remote.model_copy(update={"url": url})}))
@@ -75,8 +75,8 @@ def _rebuild_catalog(
     try:
         with TemporaryDirectory(prefix="rebuild-", dir=None if dry_run else settings.state_dir) as folder:
             new = Path(folder) / CATALOG
-            rebuilt = rebuild(bucket, clock, old=old, new=new, archive_id=archive_id, on_part=show)
-            kept = None if dry_run else put_in_place(disk, new, old)
+            rebuilt = rebuild_catalog(bucket, clock, old=old, new=new, archive_id=archive_id, on_part=show)
+            kept = None if dry_run else install_catalog(disk, new, old)
     finally:
         bucket.store.close()
     return {
@@ -96,7 +96,7 @@ def _rebuild_catalog(
 @contextmanager
 def _progress() -> Iterator[Callable[[int, int], None]]:
     """Show the progress if stderr is a terminal."""
-    console = stderr()
+    console = stderr_console()
     with console.status("listing the bucket") as status:
         yield lambda done, total: status.update(f"{done} of {total} partitions")
 

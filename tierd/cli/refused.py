@@ -7,15 +7,13 @@ from typing import Any
 from tierd.cli.screen import size
 
 
-def refused_line(refusal: Mapping[str, Any]) -> str:
+def format_refused_delete(refusal: Mapping[str, Any]) -> str:
     """Format one entry of `delete_refused`."""
     summary = f"{refusal['where']}: delete refused: {refusal['objects']}, {size(refusal['bytes'])}"
-    return (
-        f"{summary}: {refusal['why']}{locked(refusal['until_ms'])}; next attempt at {_format_time(refusal['again_ms'])}"
-    )
+    return f"{summary}: {refusal['why']}{format_lock(refusal['until_ms'])}; next attempt at {_format_time(refusal['again_ms'])}"
 
 
-def locked(until_ms: int | None) -> str:
+def format_lock(until_ms: int | None) -> str:
     return "" if until_ms is None else f", locked until {_format_time(until_ms)}"
 
 

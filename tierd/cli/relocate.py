@@ -6,14 +6,14 @@ from typing import Any
 import click
 
 from tierd.base.clock import SystemClock
-from tierd.base.errors import StartRefused, Usage
+from tierd.base.errors import StartRefused, UsageError
 from tierd.base.exits import Exit
 from tierd.base.ids import Uuid
 from tierd.broker.registry import Registry
-from tierd.cli.alone import alone_in
-from tierd.cli.places import dry_run_option, json_option, place_options, set_option
+from tierd.cli.alone import lock_state_dir
+from tierd.cli.places import dry_run_option, json_option, location_options, set_option
 from tierd.cli.screen import print_json, size
-from tierd.config.load import Options, load
+from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import Settings
 from tierd.config.state_files import ARCHIVE_DATA, CATALOG, COPIES, REGISTRY
 from tierd.daemon import remote_binding
@@ -21,19 +21,19 @@ from tierd.daemon.state import archive_id, stored_remote
 from tierd.remote.failures import printable
 from tierd.remote.open import open_store
 from tierd.storage.disk import PosixDisk
-from tierd.tiering.catalog import ARCHIVE, Catalog
+from tierd.tiering.catalog import ARCHIVE_ID, Catalog
 from tierd.tiering.relocation import check_copy
 
 _MAX_LISTED_PROBLEMS = 1000
 
 
 @click.command("relocate", epilog="Example: tierd relocate --data data --remote s3://new-bucket/logs/")
-@place_options
+@location_options
 @click.option("--remote", metavar="URL", help="URL of the copy. Default: remote.url in the configuration file.")
 @set_option
 @dry_run_option
 @json_option
-def relocate(options: Options, dry_run: bool, as_json: bool) -> int:
+def relocate(options: CommandLineOptions, dry_run: bool, as_json: bool) -> int:
     """Switch a stopped tierd to a complete copy of its archive, keeping topics, users and ACLs.
 
     The copy must have the same archive id and every object that the catalog lists, with the same size. Neither bucket
@@ -44,12 +44,12 @@ def relocate(options: Options, dry_run: bool, as_json: bool) -> int:
     """
     settings = load(options)
     if (url := settings.remote.url) is None:
-        raise Usage("no bucket given: pass the URL of the copy with --remote")
+        raise UsageError("no bucket given: pass the URL of the copy with --remote")
     if not (settings.state_dir / REGISTRY).exists():
-        raise Usage(f"{settings.state_dir} is not a state directory: check --data, --state or -c")
+        raise UsageError(f"{settings.state_dir} is not a state directory: check --data, --state or -c")
     settings = _on_same_server(settings)
     with (
-        alone_in(settings.state_dir, "tierd is running: stop it first"),
+        lock_state_dir(settings.state_dir, "tierd is running: stop it first"),
         closing(Registry.open(settings.state_dir / REGISTRY)) as registry,
     ):
         result = _check_new_bucket(settings, url, registry) | {"dry_run": dry_run}
@@ -75,18 +75,18 @@ def _on_same_server(settings: Settings) -> Settings:
 def _check_new_bucket(settings: Settings, url: str, registry: Registry) -> dict[str, Any]:
     state_dir, old_url = settings.state_dir, stored_remote(registry)
     if old_url is None:
-        raise Usage(f"{state_dir} has no bucket yet: start tierd with --remote {url}")
+        raise UsageError(f"{state_dir} has no bucket yet: start tierd with --remote {url}")
     if not (state_dir / CATALOG).exists():
         raise StartRefused(f"{state_dir} has no catalog to check the copy against: run `tierd rebuild` first")
     is_owner = not (state_dir / COPIES).exists() and not (state_dir / ARCHIVE_DATA).is_dir()
     with ExitStack() as stack:
         paths = [state_dir / name for name in (CATALOG, COPIES)]
         catalogs = [stack.enter_context(closing(Catalog.open(path))) for path in paths if path.exists()]
-        known = next(filter(None, (catalog.get(ARCHIVE) for catalog in catalogs)), None)
+        known = next(filter(None, (catalog.get(ARCHIVE_ID) for catalog in catalogs)), None)
         if known is None and archive_id(registry) is not None:
             raise StartRefused(f"the catalog in {state_dir} has not been loaded yet: run `tierd rebuild` first")
         if known is None:
-            raise Usage(f"{state_dir} has no archive id for {old_url}: there is nothing to relocate")
+            raise UsageError(f"{state_dir} has no archive id for {old_url}: there is nothing to relocate")
         bucket = open_store(url, settings.remote, disk=PosixDisk(), clock=SystemClock())
         stack.callback(bucket.store.close)
         report = check_copy(bucket, Uuid.parse(known), catalogs, is_owner=is_owner)

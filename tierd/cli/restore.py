@@ -19,28 +19,28 @@ from tierd.cli.places import (
     require_bucket_url,
     set_option,
 )
-from tierd.cli.restore_bounds import asked_for, bounds_of, cautions, check_ids
-from tierd.cli.restore_groups import group_facts, in_words, offsets_topic, write_groups
+from tierd.cli.restore_bounds import check_ids, parse_request, requested_bounds, restore_warnings
+from tierd.cli.restore_groups import format_groups, groups_document, offsets_topic, write_groups
 from tierd.cli.restore_kafka import FORMATTED, check_formatted, write_bootstrap
-from tierd.cli.restore_registry import register
-from tierd.cli.screen import print_json, size, verb_progress
-from tierd.cli.surveying import survey
+from tierd.cli.restore_registry import register_topics
+from tierd.cli.screen import print_json, progress_bar, size
+from tierd.cli.surveying import scan_bucket
 from tierd.cli.thaw import thaw_bucket
-from tierd.config.load import Options, load
+from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import Settings
 from tierd.config.state_files import REGISTRY, RESTORE
 from tierd.remote.open import Bucket
 from tierd.storage import names
 from tierd.storage.dirlock import DirectoryLock
 from tierd.storage.disk import PosixDisk
-from tierd.storage.folders import make_folder
+from tierd.storage.folders import make_directory
 from tierd.tiering.restore import journal
-from tierd.tiering.restore.cutting import Cutting
-from tierd.tiering.restore.groups import Clamped, clamp, find_groups
-from tierd.tiering.restore.journal import Asked, Journal
-from tierd.tiering.restore.partition import Restored
-from tierd.tiering.restore.plan import PartitionPlan, Plan, make_plan
-from tierd.tiering.restore.run import Progress, Restore
+from tierd.tiering.restore.cutting import CutPointFinder
+from tierd.tiering.restore.groups import RestoredOffsets, clamp_offsets, find_offsets_backup
+from tierd.tiering.restore.journal import RestoreJournal, RestoreRequest
+from tierd.tiering.restore.partition import RestoredPartition
+from tierd.tiering.restore.plan import PartitionPlan, RestorePlan, make_plan
+from tierd.tiering.restore.run import RestoreProgress, Restorer
 from tierd.tiering.restore.thaw import TIERS
 from tierd.tiering.verify.coverage import COMPACTED
 
@@ -67,7 +67,7 @@ _PATH = click.Path(path_type=Path)
 @json_option
 @pass_options
 def restore(
-    options: Options,
+    options: CommandLineOptions,
     to: Path,
     topics: tuple[str, ...],
     until: str | None,
@@ -101,12 +101,12 @@ def restore(
     if thaw:
         return thaw_bucket(settings, topics, days=thaw_days, tier=thaw_tier, dry_run=dry_run, as_json=as_json)
     url = require_bucket_url(settings)
-    request = asked_for(url, topics, until, offsets, keep_ids=keep_ids, kafka=kafka)
+    request = parse_request(url, topics, until, offsets, keep_ids=keep_ids, kafka=kafka)
     job = _open_journal(settings, settings.data_dirs[0], request)
-    with survey(settings, url) as bucket_survey:
+    with scan_bucket(settings, url) as bucket_survey:
         plan = _apply_bounds(make_plan(bucket_survey, topics), bucket_survey.bucket, job)
         check_ids(plan, job)
-        for line in cautions(plan, request):
+        for line in restore_warnings(plan, request):
             click.echo(line, err=True)
         for name in plan.without_topic_file:
             effect = "its settings and its partitions without archived records are not restored"
@@ -127,29 +127,29 @@ def restore(
     return Exit.FAILED if has_gaps or plan.unreadable else Exit.DONE
 
 
-def _apply_bounds(plan: Plan, bucket: Bucket, job: Journal) -> Plan:
+def _apply_bounds(plan: RestorePlan, bucket: Bucket, job: RestoreJournal) -> RestorePlan:
     """Return *plan* with the end offsets that --until or --offsets selects."""
     if not job.asked.cuts:
         return plan
-    bounds = bounds_of(plan, job)
-    with verb_progress("restore") as show:
-        cutting = Cutting(bucket, _THREADS, _progress_callback(show))
-        return plan.ending(cutting.run(plan.partitions, bounds, settled=bool(job.ends)))
+    bounds = requested_bounds(plan, job)
+    with progress_bar("restore") as show:
+        cutting = CutPointFinder(bucket, _THREADS, _progress_callback(show))
+        return plan.with_partitions(cutting.run(plan.partitions, bounds, settled=bool(job.ends)))
 
 
-def _group_offsets(bucket: Bucket, plan: Plan, job: Journal) -> Clamped | None:
+def _group_offsets(bucket: Bucket, plan: RestorePlan, job: RestoreJournal) -> RestoredOffsets | None:
     """Return the consumer group offsets to restore, or None if the bucket has none for the planned topics."""
-    file = find_groups(bucket, job.asked.until_ms)
+    file = find_offsets_backup(bucket, job.asked.until_ms)
     if file is None:
         return None
-    clamped = clamp(file, plan, job.ids, SystemClock().now_ms())
+    clamped = clamp_offsets(file, plan, job.ids, SystemClock().now_ms())
     return clamped if clamped.groups else None
 
 
-def _open_journal(settings: Settings, to: Path, asked: Asked) -> Journal:
+def _open_journal(settings: Settings, to: Path, asked: RestoreRequest) -> RestoreJournal:
     """Return the journal of an interrupted restore, or a new one. Raise StartRefused if the target is in use."""
     file = settings.state_dir / RESTORE
-    saved = journal.load(file)
+    saved = journal.load_journal(file)
     entries = {path.name for path in to.iterdir()} if to.exists() else set()
     if asked.kafka:
         check_formatted(to)
@@ -159,7 +159,7 @@ def _open_journal(settings: Settings, to: Path, asked: Asked) -> Journal:
             raise StartRefused(f"{settings.state_dir} is the state directory of a daemon: use another --to or --state")
         if entries - _IGNORED_FILES:
             raise StartRefused(f"{to} is not empty: restore to another directory")
-        return Journal(asked=asked)
+        return RestoreJournal(asked=asked)
     if saved.asked != asked:
         conflict = f"another restore was started in {to} ({saved.asked})"
         raise StartRefused(f"{conflict}: repeat that command, or remove {to} and {file}")
@@ -168,23 +168,25 @@ def _open_journal(settings: Settings, to: Path, asked: Asked) -> Journal:
     return saved
 
 
-def _restore(settings: Settings, bucket: Bucket, plan: Plan, groups: Clamped | None, job: Journal) -> list[Restored]:
+def _restore(
+    settings: Settings, bucket: Bucket, plan: RestorePlan, groups: RestoredOffsets | None, job: RestoreJournal
+) -> list[RestoredPartition]:
     disk, to, file = PosixDisk(), settings.data_dirs[0], settings.state_dir / RESTORE
-    make_folder(disk, to)
-    make_folder(disk, settings.state_dir)
+    make_directory(disk, to)
+    make_directory(disk, settings.state_dir)
     lock = DirectoryLock(to)
     try:
         if job.asked.cuts:
             job = replace(job, ends=plan.ends)
-        journal.keep(disk, file, job)
+        journal.save_journal(disk, file, job)
         offsets = None if groups is None else offsets_topic(settings, job)
         group_log_ends = {} if groups is None or offsets is None else write_groups(disk, to, offsets, groups)
-        with verb_progress("restore") as show:
-            restored = Restore(bucket, disk, to, plan, job, _THREADS, _progress_callback(show), group_log_ends).run()
+        with progress_bar("restore") as show:
+            restored = Restorer(bucket, disk, to, plan, job, _THREADS, _progress_callback(show), group_log_ends).run()
         if job.asked.kafka:
             write_bootstrap(disk, to, plan, job, offsets)
         else:
-            register(settings.state_dir / REGISTRY, plan, job, offsets)
+            register_topics(settings.state_dir / REGISTRY, plan, job, offsets)
         disk.unlink(file)
         disk.fsync_dir(settings.state_dir)
         if job.asked.kafka and not any(settings.state_dir.iterdir()):
@@ -194,19 +196,19 @@ def _restore(settings: Settings, bucket: Bucket, plan: Plan, groups: Clamped | N
         lock.release()
 
 
-def _progress_callback(show: Callable[[Mapping[str, Any]], None]) -> Callable[[Progress], None]:
+def _progress_callback(show: Callable[[Mapping[str, Any]], None]) -> Callable[[RestoreProgress], None]:
     return lambda progress: show(asdict(progress))
 
 
 def _document(
-    plan: Plan, groups: Clamped | None, partitions: Sequence[Mapping[str, Any]], *, dry_run: bool
+    plan: RestorePlan, groups: RestoredOffsets | None, partitions: Sequence[Mapping[str, Any]], *, dry_run: bool
 ) -> dict[str, Any]:
     """Return the --json document. End offsets are exclusive."""
     return {
         "url": plan.url,
         "dry_run": dry_run,
         "bytes": plan.size_bytes,
-        "groups": group_facts(groups),
+        "groups": groups_document(groups),
         "partitions": partitions,
     }
 
@@ -226,7 +228,7 @@ def _planned_row(partition: PartitionPlan) -> dict[str, Any]:
     }
 
 
-def _restored_row(restored: Restored) -> dict[str, Any]:
+def _restored_row(restored: RestoredPartition) -> dict[str, Any]:
     offsets = {"log_start": restored.log_start, "log_end": restored.log_end}
     warnings = [
         {"start": warning.start, "stop": warning.stop, "reason": warning.reason} for warning in restored.warnings
@@ -235,7 +237,7 @@ def _restored_row(restored: Restored) -> dict[str, Any]:
     return _planned_row(restored.plan) | offsets | {"topic_id": str(restored.topic_id)} | missing
 
 
-def _print_plan(plan: Plan, groups: Clamped | None, *, as_json: bool) -> None:
+def _print_plan(plan: RestorePlan, groups: RestoredOffsets | None, *, as_json: bool) -> None:
     if as_json:
         print_json(_document(plan, groups, [_planned_row(partition) for partition in plan.partitions], dry_run=True))
         return
@@ -251,7 +253,9 @@ def _print_plan(plan: Plan, groups: Clamped | None, *, as_json: bool) -> None:
     click.echo(f"would be restored: {_format_total(plan, groups)}")
 
 
-def _print_report(plan: Plan, groups: Clamped | None, restored: Sequence[Restored], to: Path) -> None:
+def _print_report(
+    plan: RestorePlan, groups: RestoredOffsets | None, restored: Sequence[RestoredPartition], to: Path
+) -> None:
     for partition in restored:
         for lost in partition.lost:
             label = "accepted as lost" if lost.accepted else "LOST"
@@ -263,6 +267,6 @@ def _print_report(plan: Plan, groups: Clamped | None, restored: Sequence[Restore
     click.echo(f"restored to {to}: {_format_total(plan, groups)}")
 
 
-def _format_total(plan: Plan, groups: Clamped | None) -> str:
-    offsets = "" if groups is None else f"; {in_words(groups)}"
+def _format_total(plan: RestorePlan, groups: RestoredOffsets | None) -> str:
+    offsets = "" if groups is None else f"; {format_groups(groups)}"
     return f"{len(plan.topics)} topics, {len(list(plan.partitions))} partitions, {size(plan.size_bytes)}{offsets}"

@@ -7,34 +7,34 @@ from pathlib import Path
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
-from tierd.base.clock import utc
-from tierd.base.errors import StartRefused, Usage
+from tierd.base.clock import format_utc
+from tierd.base.errors import StartRefused, UsageError
 from tierd.base.ids import PartitionId
-from tierd.tiering.restore.journal import Asked, End, Journal
-from tierd.tiering.restore.plan import Plan
-from tierd.tiering.restore.walk import Bound
+from tierd.tiering.restore.journal import EndOffset, RestoreJournal, RestoreRequest
+from tierd.tiering.restore.plan import RestorePlan
+from tierd.tiering.restore.walk import CutTarget
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _TIME_FORMATS = "a time with its zone, such as 2026-07-01T12:00:00Z, or epoch milliseconds, such as 1782907200000"
 
 
-def asked_for(
+def parse_request(
     url: str, topics: Iterable[str], until: str | None, offsets: Path | None, *, keep_ids: bool, kafka: bool
-) -> Asked:
+) -> RestoreRequest:
     """Build the restore request from the command line. Raise UsageError if it is invalid."""
     if until is not None and offsets is not None:
-        raise Usage("--until and --offsets cannot be combined")
-    return Asked(
+        raise UsageError("--until and --offsets cannot be combined")
+    return RestoreRequest(
         url=url,
         wanted=tuple(sorted(set(topics))),
-        until_ms=None if until is None else moment_ms(until),
+        until_ms=None if until is None else parse_time_ms(until),
         ends=() if offsets is None else read_ends(offsets),
         keep_ids=keep_ids,
         kafka=kafka,
     )
 
 
-def moment_ms(text: str) -> int:
+def parse_time_ms(text: str) -> int:
     """Parse epoch milliseconds, or an ISO 8601 time with a zone, into epoch milliseconds. Raise UsageError."""
     text = text.strip()
     if re.fullmatch(r"\d+", text, re.ASCII):
@@ -45,7 +45,7 @@ def moment_ms(text: str) -> int:
     except (ValueError, OverflowError):
         time = None
     if time is None or time.tzinfo is None:
-        raise Usage(f"--until {text!r}: expected {_TIME_FORMATS}")
+        raise UsageError(f"--until {text!r}: expected {_TIME_FORMATS}")
     return (time - _EPOCH) // timedelta(milliseconds=1)
 
 
@@ -62,7 +62,7 @@ def _epoch_ms(digits: str) -> int:
         advice = f"this looks like epoch microseconds or nanoseconds; in milliseconds it is {digits[:13]}"
     else:
         advice = f"not a plausible time; expected {_TIME_FORMATS}"
-    raise Usage(f"--until {digits}: {advice}")
+    raise UsageError(f"--until {digits}: {advice}")
 
 
 def _compact_date(digits: str) -> datetime | None:
@@ -91,22 +91,24 @@ class _OffsetsFile(BaseModel):
     partitions: list[_OffsetRow] = Field(min_length=1)
 
 
-def read_ends(path: Path) -> tuple[End, ...]:
+def read_ends(path: Path) -> tuple[EndOffset, ...]:
     """Read the file of --offsets. Raise UsageError if it is unreadable or invalid."""
     try:
         file = _OffsetsFile.model_validate_json(path.read_bytes())
     except OSError as error:
-        raise Usage(f"--offsets {path}: {error.strerror}") from error
+        raise UsageError(f"--offsets {path}: {error.strerror}") from error
     except ValidationError as error:
         example = '{"partitions": [{"topic": "orders", "partition": 0, "offset": 1000}]}'
-        raise Usage(f"--offsets {path}: expected JSON such as {example}: {error.errors()[0]['msg']}") from error
+        raise UsageError(f"--offsets {path}: expected JSON such as {example}: {error.errors()[0]['msg']}") from error
     rows = {(row.topic, row.partition): row.offset for row in file.partitions}
     if len(rows) < len(file.partitions):
-        raise Usage(f"--offsets {path}: a partition is listed twice")
-    return tuple(End(topic=topic, partition=part, offset=offset) for (topic, part), offset in sorted(rows.items()))
+        raise UsageError(f"--offsets {path}: a partition is listed twice")
+    return tuple(
+        EndOffset(topic=topic, partition=part, offset=offset) for (topic, part), offset in sorted(rows.items())
+    )
 
 
-def bounds_of(plan: Plan, journal: Journal) -> dict[PartitionId, Bound]:
+def requested_bounds(plan: RestorePlan, journal: RestoreJournal) -> dict[PartitionId, CutTarget]:
     """Return the requested end of each partition, or the ends that an interrupted run already resolved.
 
     Raise UsageError if a requested partition or offset is not in the bucket.
@@ -114,20 +116,20 @@ def bounds_of(plan: Plan, journal: Journal) -> dict[PartitionId, Bound]:
     names = {(planned.name.topic, planned.name.partition): planned for planned in plan.partitions}
     if journal.ends:
         saved = {(end.topic, end.partition): end.offset for end in journal.ends}
-        return {planned.source: Bound(offset=saved.get(name, 0)) for name, planned in names.items()}
+        return {planned.source: CutTarget(offset=saved.get(name, 0)) for name, planned in names.items()}
     if journal.asked.until_ms is not None:
-        return {planned.source: Bound(until_ms=journal.asked.until_ms) for planned in plan.partitions}
+        return {planned.source: CutTarget(until_ms=journal.asked.until_ms) for planned in plan.partitions}
     for end in journal.asked.ends:
         planned = names.get((end.topic, end.partition))
         if planned is None:
-            raise Usage(f"--offsets: {end.topic}-{end.partition} is not among the restored partitions")
+            raise UsageError(f"--offsets: {end.topic}-{end.partition} is not among the restored partitions")
         if not planned.log_start <= end.offset <= planned.log_end:
             available = f"the bucket has offsets {planned.log_start} to {planned.log_end} (exclusive)"
-            raise Usage(f"--offsets: {planned.name} cannot end at {end.offset}: {available}")
-    return {names[end.topic, end.partition].source: Bound(offset=end.offset) for end in journal.asked.ends}
+            raise UsageError(f"--offsets: {planned.name} cannot end at {end.offset}: {available}")
+    return {names[end.topic, end.partition].source: CutTarget(offset=end.offset) for end in journal.asked.ends}
 
 
-def check_ids(plan: Plan, journal: Journal) -> None:
+def check_ids(plan: RestorePlan, journal: RestoreJournal) -> None:
     """Raise StartRefused if --keep-ids is used for a log that ends before its source.
 
     One topic id would then have two histories, and the offsets of one would be mistaken for those of the other.
@@ -138,11 +140,11 @@ def check_ids(plan: Plan, journal: Journal) -> None:
         raise StartRefused(f"{cut.name} cannot keep its topic id: {reason}; restore it without --keep-ids")
 
 
-def cautions(plan: Plan, request: Asked) -> Iterator[str]:
+def restore_warnings(plan: RestorePlan, request: RestoreRequest) -> Iterator[str]:
     """Yield warnings about ways in which the result may differ from what the operator expects."""
     yield from (f"cannot parse {key}: records that were deleted may be restored" for key in plan.unreadable)
     if request.until_ms is not None:
-        yield f"restoring records before {utc(request.until_ms)} ({request.until_ms} ms)"
+        yield f"restoring records before {format_utc(request.until_ms)} ({request.until_ms} ms)"
     emptied = [planned for planned in plan.partitions if planned.is_cut and planned.log_end <= planned.log_start]
     if emptied:
         names = ", ".join(str(planned.name) for planned in emptied)

@@ -9,7 +9,7 @@ from tierd.base.clock import SystemClock
 from tierd.base.disk import Disk
 from tierd.base.ids import TopicPartition
 from tierd.broker.groups.codec import CommitKey, encode_commit, encode_commit_key
-from tierd.broker.groups.export import commit_of
+from tierd.broker.groups.export import to_commit
 from tierd.broker.groups.ports import OFFSETS_TOPIC
 from tierd.broker.key_hash import partition_of
 from tierd.broker.registry import TopicRow
@@ -17,13 +17,13 @@ from tierd.config.model import Settings
 from tierd.storage.batch import encode_batch
 from tierd.storage.records import Record
 from tierd.tiering.restore.fresh import EPOCH, make_partition
-from tierd.tiering.restore.groups import Clamped
-from tierd.tiering.restore.journal import Journal
+from tierd.tiering.restore.groups import RestoredOffsets
+from tierd.tiering.restore.journal import RestoreJournal
 
 _BATCH_RECORDS = 100
 
 
-def offsets_topic(settings: Settings, journal: Journal) -> TopicRow:
+def offsets_topic(settings: Settings, journal: RestoreJournal) -> TopicRow:
     """Return the registry row of `__consumer_offsets`."""
     assert journal.groups_id is not None
     return TopicRow(
@@ -34,14 +34,14 @@ def offsets_topic(settings: Settings, journal: Journal) -> TopicRow:
     )
 
 
-def write_groups(disk: Disk, root: Path, topic: TopicRow, clamped: Clamped) -> Mapping[TopicPartition, int]:
+def write_groups(disk: Disk, root: Path, topic: TopicRow, clamped: RestoredOffsets) -> Mapping[TopicPartition, int]:
     """Write the partitions that hold a group and return their log end offsets. Raise DiskFull or OSError."""
     records: dict[int, list[tuple[bytes, bytes]]] = defaultdict(list)
     times = {commit.commit_ms for group in clamped.groups for commit in group.offsets}
     for group in clamped.groups:
         for commit in group.offsets:
             key = encode_commit_key(CommitKey(group.group, commit.topic, commit.partition))
-            records[partition_of(group.group, topic.partitions)].append((key, encode_commit(commit_of(commit))))
+            records[partition_of(group.group, topic.partitions)].append((key, encode_commit(to_commit(commit))))
     now_ms = max(times, default=0)
     ends = {}
     for number, rows in sorted(records.items()):
@@ -63,7 +63,7 @@ def _batches(rows: Sequence[tuple[bytes, bytes]], now_ms: int) -> list[bytes]:
     ]
 
 
-def group_facts(clamped: Clamped | None) -> dict[str, Any] | None:
+def groups_document(clamped: RestoredOffsets | None) -> dict[str, Any] | None:
     """Return the `groups` entry of the --json document."""
     if clamped is None:
         return None
@@ -76,7 +76,7 @@ def group_facts(clamped: Clamped | None) -> dict[str, Any] | None:
     }
 
 
-def in_words(clamped: Clamped) -> str:
+def format_groups(clamped: RestoredOffsets) -> str:
     count = len({group.group for group in clamped.groups})
     lowered = f", {clamped.set_back} lowered to the log end offset" if clamped.set_back else ""
     return f"{clamped.offsets} offsets of {count} groups{lowered}"

@@ -3,17 +3,17 @@
 from collections.abc import Mapping
 from pathlib import Path
 
-from tierd.base.disk import Disk, publish
+from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import StartRefused
 from tierd.broker.registry import TopicRow
 from tierd.config.topic_rules import BY_NAME
 from tierd.remote.view import ArchivedTopic
 from tierd.storage import names
 from tierd.storage.metadata import parse_meta_properties
-from tierd.tiering.restore.bootstrap import BootTopic, with_topics
+from tierd.tiering.restore.bootstrap import BootstrapTopic, with_topics
 from tierd.tiering.restore.fresh import EPOCH
-from tierd.tiering.restore.journal import Journal
-from tierd.tiering.restore.plan import Plan, TopicPlan
+from tierd.tiering.restore.journal import RestoreJournal
+from tierd.tiering.restore.plan import RestorePlan, TopicPlan
 
 BOOTSTRAP = "bootstrap.checkpoint"
 METADATA = "__cluster_metadata-0"
@@ -35,7 +35,7 @@ def check_formatted(to: Path) -> None:
         raise StartRefused(f"Kafka was already started on {to} and will not read {BOOTSTRAP} again: format a new one")
 
 
-def write_bootstrap(disk: Disk, to: Path, plan: Plan, journal: Journal, groups: TopicRow | None) -> None:
+def write_bootstrap(disk: Disk, to: Path, plan: RestorePlan, journal: RestoreJournal, groups: TopicRow | None) -> None:
     """Add the restored topics to the checkpoint, and *groups*, the offsets topic, if there is one.
 
     Raise CorruptFile, StartRefused, DiskFull or OSError.
@@ -49,12 +49,14 @@ def write_bootstrap(disk: Disk, to: Path, plan: Plan, journal: Journal, groups: 
     topics = [_boot_topic(topic, journal, by_tierd=plan.by_tierd) for topic in plan.topics]
     if groups is not None:
         epochs = [EPOCH + 1] * groups.partitions
-        topics.append(BootTopic(name=groups.name, topic_id=groups.id, config=_OFFSETS_CONFIG, leader_epochs=epochs))
-    publish(disk, path, with_topics(path.read_bytes(), str(path), meta.node_id, meta.directory_id, topics))
+        topics.append(
+            BootstrapTopic(name=groups.name, topic_id=groups.id, config=_OFFSETS_CONFIG, leader_epochs=epochs)
+        )
+    write_atomically(disk, path, with_topics(path.read_bytes(), str(path), meta.node_id, meta.directory_id, topics))
 
 
-def _boot_topic(plan: TopicPlan, journal: Journal, *, by_tierd: bool) -> BootTopic:
-    return BootTopic(
+def _boot_topic(plan: TopicPlan, journal: RestoreJournal, *, by_tierd: bool) -> BootstrapTopic:
+    return BootstrapTopic(
         name=plan.topic.name,
         topic_id=journal.new_id(plan.topic.topic_id),
         config=kafka_config(plan.topic, by_tierd=by_tierd),

@@ -7,11 +7,11 @@ import click
 
 from tierd.broker.registry import INHERITED, Registry, TopicRow
 from tierd.config.topic_rules import TopicConfigError, check_overrides
-from tierd.tiering.restore.journal import Journal
-from tierd.tiering.restore.plan import Plan
+from tierd.tiering.restore.journal import RestoreJournal
+from tierd.tiering.restore.plan import RestorePlan
 
 
-def register(path: Path, plan: Plan, journal: Journal, groups: TopicRow | None) -> None:
+def register_topics(path: Path, plan: RestorePlan, journal: RestoreJournal, groups: TopicRow | None) -> None:
     """Register the ids and settings of the restored topics, and *groups*, the offsets topic, if there is one.
 
     A bucket that tierd did not write has no topic settings. Its topics are marked as adopted, so that nothing expires

@@ -2,20 +2,20 @@
 
 import click
 
-from tierd.cli.client import ask
-from tierd.cli.places import dry_run_option, json_option, place_options
+from tierd.cli.client import send_request
+from tierd.cli.places import dry_run_option, json_option, location_options
 from tierd.cli.screen import print_json, size
-from tierd.config.load import Options, load
+from tierd.config.load import CommandLineOptions, load
 
 
 @click.command("resume", epilog="Example: tierd resume --data data")
-@place_options
+@location_options
 @dry_run_option
 @json_option
-def resume(options: Options, dry_run: bool, as_json: bool) -> int:
+def resume(options: CommandLineOptions, dry_run: bool, as_json: bool) -> int:
     """Resume copying to the bucket, oldest segments first."""
     socket = load(options).control_socket
-    reply = ask(socket, "resume", dry_run=dry_run)
+    reply = send_request(socket, "resume", dry_run=dry_run)
     result = reply.result
     if as_json:
         print_json(result)

@@ -9,11 +9,11 @@ from typing import Any
 
 import click
 
-from tierd.cli.arguments import Duration
-from tierd.cli.client import NotRunning, ask
-from tierd.cli.places import has_files, json_option, place_options, require_bucket_url
+from tierd.cli.arguments import DurationType
+from tierd.cli.client import NotRunning, send_request
+from tierd.cli.places import has_files, json_option, location_options, require_bucket_url
 from tierd.cli.screen import print_json, size
-from tierd.config.load import Options, load
+from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import Settings
 from tierd.config.state_files import ARCHIVE_DATA
 from tierd.config.topic import DAY_MS
@@ -21,16 +21,16 @@ from tierd.config.units import show_ms
 
 
 @click.command("retention", epilog="Example: tierd retention --data data --dry-run --within 7d")
-@place_options
+@location_options
 @click.option("--remote", metavar="URL", help="Preview this bucket alone; no local state is needed.")
 @click.option("--set", "sets", metavar="KEY=VALUE", multiple=True, help="With --remote: any setting; may be repeated.")
 @click.option("--dry-run", is_flag=True, help="Required. Only the daemon enforces retention.")
 @click.option("--topic", metavar="NAME", help="Show only this topic.")
 @click.option(
-    "--within", metavar="DURATION", type=Duration(), default=DAY_MS, help="How far to look ahead. Default: 1d."
+    "--within", metavar="DURATION", type=DurationType(), default=DAY_MS, help="How far to look ahead. Default: 1d."
 )
 @json_option
-def retention(options: Options, dry_run: bool, topic: str | None, within: int, as_json: bool) -> int:
+def retention(options: CommandLineOptions, dry_run: bool, topic: str | None, within: int, as_json: bool) -> int:
     """Show which segments will be deleted from local disk and from the bucket, when, and under which limit.
 
     Nothing is changed, and the forecast assumes no new writes. If the daemon is stopped, its files are read. With
@@ -56,7 +56,9 @@ def _preview_daemon(settings: Settings, within_ms: int, topic: str | None) -> di
     if settings.is_archive or (settings.state_dir / ARCHIVE_DATA).is_dir():
         return _preview_remote(settings, within_ms, topic)
     try:
-        document: dict[str, Any] = ask(settings.control_socket, "retention", within_ms=within_ms, topic=topic).result
+        document: dict[str, Any] = send_request(
+            settings.control_socket, "retention", within_ms=within_ms, topic=topic
+        ).result
         return document
     except NotRunning:
         if not has_files(settings):
@@ -67,12 +69,12 @@ def _preview_daemon(settings: Settings, within_ms: int, topic: str | None) -> di
 
 
 def _preview_remote(settings: Settings, within_ms: int, topic: str | None) -> dict[str, Any]:
-    from tierd.cli.surveying import survey
+    from tierd.cli.surveying import scan_bucket
     from tierd.daemon.offline.retention_preview import preview_bucket
     from tierd.daemon.remote_binding import with_stored_remote
 
     settings = with_stored_remote(settings)
-    with survey(settings, require_bucket_url(settings)) as bucket_survey:
+    with scan_bucket(settings, require_bucket_url(settings)) as bucket_survey:
         return preview_bucket(settings, bucket_survey, within_ms, topic)
 
 

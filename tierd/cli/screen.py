@@ -14,12 +14,12 @@ def print_json(document: object) -> None:
     click.echo(json.dumps(document, indent=2))
 
 
-def stderr() -> Console:
+def stderr_console() -> Console:
     return Console(stderr=True)
 
 
 @contextmanager
-def byte_bars() -> Iterator[Progress]:
+def progress_bars() -> Iterator[Progress]:
     """Show progress bars that count bytes. They are drawn only on a terminal and removed at the end."""
     columns = (
         TextColumn("{task.description}"),
@@ -29,15 +29,15 @@ def byte_bars() -> Iterator[Progress]:
         TimeElapsedColumn(),
         TextColumn("{task.fields[detail]}"),
     )
-    console = stderr()
+    console = stderr_console()
     with Progress(*columns, console=console, disable=not console.is_terminal, transient=True) as bars:
         yield bars
 
 
 @contextmanager
-def verb_progress(label: str) -> Iterator[Callable[[Mapping[str, Any]], None]]:
+def progress_bar(label: str) -> Iterator[Callable[[Mapping[str, Any]], None]]:
     """Show one progress bar, and yield a callback that takes the daemon's progress messages."""
-    with byte_bars() as bars:
+    with progress_bars() as bars:
         task = bars.add_task(label, total=None, detail="")
 
         def update(progress: Mapping[str, Any]) -> None:

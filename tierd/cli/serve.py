@@ -7,16 +7,16 @@ import click
 
 from tierd.base import logs
 from tierd.base.errors import TierdError
-from tierd.cli.places import PLACE, advertise_option, listen_option, place_options, remote_option, set_option
-from tierd.config.explain import cautions, explain
-from tierd.config.load import Options, load
+from tierd.cli.places import PATH, advertise_option, listen_option, location_options, remote_option, set_option
+from tierd.config.explain import explain, find_warnings
+from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import ARCHIVE, OWN, WATCH, Settings
 
 log = logging.getLogger(__name__)
 
 
 @click.command("serve", epilog="Example: tierd serve --data data --remote s3://my-bucket/logs/")
-@place_options
+@location_options
 @listen_option
 @advertise_option
 @remote_option
@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
     "--lost",
     metavar="DIR",
     multiple=True,
-    type=PLACE,
+    type=PATH,
     help="Declare this data directory permanently lost. Its partitions continue from the bucket, or start empty.",
 )
 @click.option(
@@ -46,13 +46,13 @@ log = logging.getLogger(__name__)
 @click.option(
     "--kafka-config",
     metavar="FILE",
-    type=PLACE,
+    type=PATH,
     help="Watch mode: the broker's server.properties, for its log directories, node id and address.",
 )
 @click.option("--node-id", metavar="N", type=int, help="Node id; in watch mode, that of the Kafka broker.")
 @click.option("--bootstrap", metavar="HOST:PORT", help="Watch mode: bootstrap address of the Kafka cluster.")
 @set_option
-def serve(options: Options, lost: tuple[Path, ...], take_over: bool, recover: bool) -> int:
+def serve(options: CommandLineOptions, lost: tuple[Path, ...], take_over: bool, recover: bool) -> int:
     """Run the daemon until SIGTERM. A second SIGTERM stops it without waiting for clients.
 
     Prints `tierd ready on HOST:PORT` to stdout when clients can connect.
@@ -74,17 +74,22 @@ def serve(options: Options, lost: tuple[Path, ...], take_over: bool, recover: bo
         )
     if not settings.is_watch and (settings.watch.kafka_config or settings.watch.bootstrap):
         raise click.UsageError("--kafka-config and --bootstrap require --mode watch")
-    return run(settings, options, take_over=take_over, recover=recover, lost=lost)
+    return run_until_stopped(settings, options, take_over=take_over, recover=recover, lost=lost)
 
 
-def run(
-    settings: Settings, options: Options, *, take_over: bool = False, recover: bool = False, lost: tuple[Path, ...] = ()
+def run_until_stopped(
+    settings: Settings,
+    options: CommandLineOptions,
+    *,
+    take_over: bool = False,
+    recover: bool = False,
+    lost: tuple[Path, ...] = (),
 ) -> int:
     """Log a summary of the settings, run the daemon, and return its exit code. A reload reads *options* again."""
-    logs.to_stderr(settings.log_level)
+    logs.configure_logging(settings.log_level)
     for line in explain(settings):
         log.info("%s", line)
-    for line in cautions(settings):
+    for line in find_warnings(settings):
         log.warning("%s", line)
     from tierd.daemon.run import run as run_daemon  # slow to import
 

@@ -9,11 +9,11 @@ from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
-from tierd.cli.client import NotRunning, ask
-from tierd.cli.places import has_files, json_option, place_options
-from tierd.cli.refused import refused_line
+from tierd.cli.client import NotRunning, send_request
+from tierd.cli.places import has_files, json_option, location_options
+from tierd.cli.refused import format_refused_delete
 from tierd.cli.screen import age, print_json, size
-from tierd.config.load import Options, load
+from tierd.config.load import CommandLineOptions, load
 from tierd.daemon.offline.status import offline_status
 from tierd.remote.view import ClaimState
 
@@ -34,16 +34,16 @@ _MAX_COLUMN_WIDTH, _MIN_TEXT_WIDTH = 40, 12
 
 
 @click.command("status", epilog="Example: tierd status --data data")
-@place_options
+@location_options
 @json_option
-def status(options: Options, as_json: bool) -> int:
+def status(options: CommandLineOptions, as_json: bool) -> int:
     """Show each partition's offsets and size in both tiers, and why its next segment is not copied yet.
 
     The daemon does not have to be running. End offsets are exclusive. Unknown values are shown as - (null in JSON).
     """
     settings = load(options)
     try:
-        document = ask(settings.control_socket, "status").result
+        document = send_request(settings.control_socket, "status").result
     except NotRunning:
         if not has_files(settings):
             raise
@@ -73,7 +73,7 @@ def _print_status(document: Mapping[str, Any]) -> None:
     rows = [_partition_cells(row) for row in document["partitions"]]
     console = Console()
     if console.is_terminal:
-        console.print(table_of(rows))
+        console.print(terminal_table(rows))
     else:
         for line in _plain_table(rows):
             click.echo(line)
@@ -94,7 +94,7 @@ def _format_node(node: Mapping[str, Any], now_ms: int) -> str:
     return f"{line}; {node['trouble']}" if node["trouble"] else line
 
 
-def table_of(rows: Sequence[Sequence[str]]) -> Table:
+def terminal_table(rows: Sequence[Sequence[str]]) -> Table:
     """Build a table that fits the terminal. Text columns are wrapped; numbers never are."""
     table = Table(box=None, pad_edge=False, header_style="bold")
     for number, name in enumerate(COLUMNS):
@@ -125,7 +125,7 @@ def _notes(document: Mapping[str, Any]) -> Iterator[str]:
     for problem in document.get("problems") or ():
         yield f"{problem['where']}: {problem['detail']}"
     bucket = document.get("bucket") or {"notes": (), "delete_refused": ()}
-    yield from map(refused_line, bucket["delete_refused"])
+    yield from map(format_refused_delete, bucket["delete_refused"])
     yield from (f"bucket: {note}" for note in bucket["notes"])
     yield from _compaction_summary(document["partitions"])
     if document.get("set_aside"):

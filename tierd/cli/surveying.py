@@ -9,25 +9,25 @@ from tempfile import TemporaryDirectory
 from tierd.base.clock import SystemClock
 from tierd.config.model import Settings
 from tierd.config.state_files import CATALOG
-from tierd.remote.keyring import load_ring
+from tierd.remote.keyring import load_key_ring
 from tierd.remote.open import open_store
 from tierd.remote.readonly import ReadOnlyStore
 from tierd.storage.disk import PosixDisk
-from tierd.tiering.archive.survey import Survey
+from tierd.tiering.archive.survey import BucketInventory
 from tierd.tiering.catalog import Catalog
 
 
 @contextmanager
-def survey(settings: Settings, url: str) -> Iterator[Survey]:
+def scan_bucket(settings: Settings, url: str) -> Iterator[BucketInventory]:
     """Yield a scanner that has not read the bucket yet. Its catalog is deleted when the block ends."""
     disk, clock = PosixDisk(), SystemClock()
-    ring = load_ring(settings.remote.encryption.key_files)
+    ring = load_key_ring(settings.remote.encryption.key_files)
     writable = open_store(url, settings.remote, disk=disk, clock=clock)
     bucket = replace(writable, store=ReadOnlyStore(writable.store), ring=ring)
     with TemporaryDirectory(prefix="tierd-") as folder:
         catalog = Catalog.open(Path(folder) / CATALOG)
         try:
-            yield Survey(bucket, catalog)
+            yield BucketInventory(bucket, catalog)
         finally:
             catalog.close()
             bucket.store.close()

@@ -5,19 +5,19 @@ from typing import Any
 
 import click
 
-from tierd.cli.client import ask
-from tierd.cli.places import dry_run_option, json_option, place_options
-from tierd.cli.refused import locked, refused_line
+from tierd.cli.client import send_request
+from tierd.cli.places import dry_run_option, json_option, location_options
+from tierd.cli.refused import format_lock, format_refused_delete
 from tierd.cli.screen import print_json, size
-from tierd.config.load import Options, load
+from tierd.config.load import CommandLineOptions, load
 
 
 @click.command("sweep", epilog="Example: tierd sweep --data data --dry-run")
-@place_options
+@location_options
 @click.option("--purge-versions", is_flag=True, help="In a versioned bucket, also delete noncurrent versions.")
 @dry_run_option
 @json_option
-def sweep(options: Options, purge_versions: bool, dry_run: bool, as_json: bool) -> int:
+def sweep(options: CommandLineOptions, purge_versions: bool, dry_run: bool, as_json: bool) -> int:
     """Delete orphaned objects: uncommitted copies, abandoned multipart uploads, and the remains of deleted topics.
 
     Only recognized objects that are at least a day old are deleted; the others are listed. Deletes that the bucket
@@ -26,7 +26,7 @@ def sweep(options: Options, purge_versions: bool, dry_run: bool, as_json: bool) 
     Exits with 1 if the bucket refuses a delete, and with 5 if the bucket is not claimed.
     """
     socket = load(options).control_socket
-    reply = ask(socket, "sweep", dry_run=dry_run, purge=purge_versions)
+    reply = send_request(socket, "sweep", dry_run=dry_run, purge=purge_versions)
     if as_json:
         print_json(reply.result)
     else:
@@ -39,7 +39,9 @@ def _print_report(result: Mapping[str, Any], *, dry_run: bool, purge: bool) -> N
         summary = f"{row['kind']}: {row['keys'][0]}"
         more = f" and {len(row['keys']) - 1} more" if len(row["keys"]) > 1 else ""
         refused = (
-            f"; the bucket refuses to delete it: {row['refused']}{locked(row['until_ms'])}" if row["refused"] else ""
+            f"; the bucket refuses to delete it: {row['refused']}{format_lock(row['until_ms'])}"
+            if row["refused"]
+            else ""
         )
         click.echo(f"{summary}{more}, {size(row['bytes'])}: {row['why']}{refused}")
     hidden = result["found"] - len(result["leftovers"])
@@ -55,6 +57,6 @@ def _print_report(result: Mapping[str, Any], *, dry_run: bool, purge: bool) -> N
     if purge and result["versions"] is None:
         click.echo("the bucket is not versioned, or its versioning state cannot be read (s3:GetBucketVersioning)")
     for refusal in result["delete_refused"]:
-        click.echo(refused_line(refusal), err=True)
+        click.echo(format_refused_delete(refusal), err=True)
     if result["detail"]:
         click.echo(f"{result['outcome']}: {result['detail']}", err=True)

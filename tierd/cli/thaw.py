@@ -11,7 +11,7 @@ from tierd.cli.screen import print_json, size
 from tierd.config.model import Settings
 from tierd.remote.open import open_store
 from tierd.storage.disk import PosixDisk
-from tierd.tiering.restore.thaw import Thawed, thaw
+from tierd.tiering.restore.thaw import ThawSummary, thaw
 
 
 def thaw_bucket(
@@ -41,5 +41,5 @@ def thaw_bucket(
     return 0
 
 
-def _is_ready(classes: Sequence[Thawed]) -> bool:
+def _is_ready(classes: Sequence[ThawSummary]) -> bool:
     return all(group.ready for group in classes)

@@ -13,18 +13,18 @@ from typing import Any
 
 import click
 
-from tierd.base.errors import Usage
+from tierd.base.errors import UsageError
 from tierd.broker.registry import Registry
-from tierd.broker.sasl.scram import LEAST_ITERATIONS, MOST_ITERATIONS, Credential, Mechanism, new_credential
-from tierd.broker.sasl.users import Key, change, credentials
-from tierd.cli.client import NotRunning, ask
-from tierd.cli.places import PLACE, dry_run_option, json_option, place_options
+from tierd.broker.sasl.scram import MAX_ITERATIONS, MIN_ITERATIONS, Credential, Mechanism, new_credential
+from tierd.broker.sasl.users import CredentialKey, read_credentials, write_credentials
+from tierd.cli.client import NotRunning, send_request
+from tierd.cli.places import PATH, dry_run_option, json_option, location_options
 from tierd.cli.screen import print_json
-from tierd.config.load import Options, load
+from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import Settings
 from tierd.config.state_files import REGISTRY
 from tierd.storage.disk import PosixDisk
-from tierd.storage.folders import make_folder
+from tierd.storage.folders import make_directory
 
 _MECHANISMS = [mechanism.text for mechanism in Mechanism]
 
@@ -45,17 +45,17 @@ def users() -> None:
 )
 @click.option(
     "--iterations",
-    type=click.IntRange(LEAST_ITERATIONS, MOST_ITERATIONS),
-    default=LEAST_ITERATIONS,
+    type=click.IntRange(MIN_ITERATIONS, MAX_ITERATIONS),
+    default=MIN_ITERATIONS,
     show_default=True,
     help="PBKDF2 iterations.",
 )
-@click.option("--password-file", metavar="FILE", type=PLACE, help="Read the password from the first line of FILE.")
-@place_options
+@click.option("--password-file", metavar="FILE", type=PATH, help="Read the password from the first line of FILE.")
+@location_options
 @dry_run_option
 @json_option
 def add(
-    options: Options,
+    options: CommandLineOptions,
     name: str,
     mechanisms: tuple[str, ...],
     iterations: int,
@@ -65,7 +65,7 @@ def add(
 ) -> int:
     """Set the password of user NAME. Without --password-file, it is prompted for or read from stdin."""
     if not name or name.strip() != name:
-        raise Usage("a user name must not be empty, or begin or end with whitespace")
+        raise UsageError("a user name must not be empty, or begin or end with whitespace")
     settings = load(options)
     selected = [Mechanism.named(mechanism) for mechanism in dict.fromkeys(mechanisms or _MECHANISMS)]
     password = _read_password(password_file)
@@ -80,10 +80,10 @@ def add(
 @users.command("remove", epilog="Example: tierd users remove alice --data data")
 @click.argument("name")
 @click.option("--mechanism", type=click.Choice(_MECHANISMS), help="Remove only this credential. Default: all.")
-@place_options
+@location_options
 @dry_run_option
 @json_option
-def remove(options: Options, name: str, mechanism: str | None, dry_run: bool, as_json: bool) -> int:
+def remove(options: CommandLineOptions, name: str, mechanism: str | None, dry_run: bool, as_json: bool) -> int:
     """Remove the credentials of user NAME. A user without any credentials left is disconnected immediately.
 
     Exits with 1 if there is no such credential.
@@ -99,9 +99,9 @@ def remove(options: Options, name: str, mechanism: str | None, dry_run: bool, as
 
 
 @users.command("list", epilog="Example: tierd users list --data data")
-@place_options
+@location_options
 @json_option
-def list_(options: Options, as_json: bool) -> int:
+def list_(options: CommandLineOptions, as_json: bool) -> int:
     """List the users and their SCRAM mechanisms."""
     stored = _list_credentials(load(options))
     if as_json:
@@ -118,17 +118,17 @@ def _read_password(file: Path | None) -> str:
         try:
             lines = file.read_text("utf-8").splitlines()
         except (OSError, UnicodeDecodeError) as error:
-            raise Usage(f"cannot read the password from {file}: {error}") from error
+            raise UsageError(f"cannot read the password from {file}: {error}") from error
     elif sys.stdin.isatty():
         lines = [str(click.prompt("password", hide_input=True, confirmation_prompt=True, err=True))]
     else:
         lines = sys.stdin.readline().splitlines()
     if not lines or not lines[0]:
-        raise Usage("the password is empty: it must be the first line of the file or of stdin")
+        raise UsageError("the password is empty: it must be the first line of the file or of stdin")
     return lines[0]
 
 
-def _print_result(action: str, keys: Collection[Key], *, dry_run: bool, as_json: bool) -> int:
+def _print_result(action: str, keys: Collection[CredentialKey], *, dry_run: bool, as_json: bool) -> int:
     if as_json:
         rows = [{"user": user, "mechanism": mechanism.text} for user, mechanism in keys]
         print_json({"done": None if dry_run else action, "would": action if dry_run else None, "credentials": rows})
@@ -138,29 +138,33 @@ def _print_result(action: str, keys: Collection[Key], *, dry_run: bool, as_json:
     return 0
 
 
-def _list_credentials(settings: Settings) -> dict[Key, int]:
+def _list_credentials(settings: Settings) -> dict[CredentialKey, int]:
     """Return the iteration count of each credential, sorted by user and mechanism."""
     try:
-        rows: list[Any] = ask(settings.control_socket, "users").result
+        rows: list[Any] = send_request(settings.control_socket, "users").result
     except NotRunning:
         if not (settings.state_dir / REGISTRY).exists():
             return {}
         with closing(Registry.open(settings.state_dir / REGISTRY)) as registry:
-            return {key: credential.iterations for key, credential in sorted(credentials(registry).items())}
+            return {key: credential.iterations for key, credential in sorted(read_credentials(registry).items())}
     return {(user, Mechanism(mechanism)): iterations for user, mechanism, iterations in rows}
 
 
-def _change_credentials(settings: Settings, updated: Mapping[Key, Credential], removed: Collection[Key]) -> None:
+def _change_credentials(
+    settings: Settings, updated: Mapping[CredentialKey, Credential], removed: Collection[CredentialKey]
+) -> None:
     rows = [
         [user, int(mechanism), new.iterations, *map(_base64, (new.salt, new.stored_key, new.server_key))]
         for (user, mechanism), new in updated.items()
     ]
     try:
-        ask(settings.control_socket, "change users", kept=rows, dropped=[[user, int(mech)] for user, mech in removed])
+        send_request(
+            settings.control_socket, "change users", kept=rows, dropped=[[user, int(mech)] for user, mech in removed]
+        )
     except NotRunning:
-        make_folder(PosixDisk(), settings.state_dir)
+        make_directory(PosixDisk(), settings.state_dir)
         with closing(Registry.open(settings.state_dir / REGISTRY)) as registry:
-            change(registry, updated, removed)
+            write_credentials(registry, updated, removed)
 
 
 def _base64(raw: bytes) -> str:

@@ -6,7 +6,7 @@ from tierd.cli.client import Reply
 from tierd.cli.screen import print_json, size
 
 
-def report(label: str, reply: Reply, *, as_json: bool) -> None:
+def print_result(label: str, reply: Reply, *, as_json: bool) -> None:
     """Print the result of `copy`, `evict` or `keys rotate`. *label* says what happened to the segments."""
     result = reply.result
     if as_json:

@@ -11,45 +11,45 @@ from typing import Any
 import click
 
 from tierd.base.clock import SystemClock
-from tierd.base.errors import StartRefused, TierdError, Usage
-from tierd.base.exits import Exit, exit_of
+from tierd.base.errors import StartRefused, TierdError, UsageError
+from tierd.base.exits import Exit, exit_code_for
 from tierd.base.ids import Uuid
-from tierd.cli.arguments import Bytes, Percent
-from tierd.cli.client import Refused, ask
-from tierd.cli.places import PLACE, json_option, place_options, set_option
-from tierd.cli.screen import print_json, size, verb_progress
-from tierd.config.load import Options, load
+from tierd.cli.arguments import PercentType, SizeType
+from tierd.cli.client import RequestFailed, send_request
+from tierd.cli.places import PATH, json_option, location_options, set_option
+from tierd.cli.screen import print_json, progress_bar, size
+from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import Settings
 from tierd.config.state_files import CATALOG, VERIFY
-from tierd.remote.keyring import load_ring
+from tierd.remote.keyring import load_key_ring
 from tierd.remote.open import open_store
 from tierd.storage.disk import PosixDisk
 from tierd.tiering.catalog import Catalog
 from tierd.tiering.verify import standing
 from tierd.tiering.verify.local_state import LocalState, read_local_state
-from tierd.tiering.verify.run import Progress, Report, Verify
+from tierd.tiering.verify.run import Verifier, VerifyProgress, VerifyReport
 from tierd.tiering.verify.spending import Budget
-from tierd.tiering.verify.standing import PartitionReport, Standing
-from tierd.tiering.verify.verdicts import Range, Verdict
+from tierd.tiering.verify.standing import PartitionReport, VerifyCheckpoint
+from tierd.tiering.verify.verdicts import RangeVerdict, Verdict
 
 _THREADS = 4
 _RANGES_PER_REQUEST = 500
 
 
 @click.command("verify", epilog="Example: tierd verify --remote s3://my-bucket/logs/ --deep --sample 10%")
-@place_options
+@location_options
 @click.option("--remote", metavar="URL", help="Bucket URL; no local state is needed.")
 @set_option
 @click.option("--deep", is_flag=True, help="Read all data, and check every batch's CRC and the indexes.")
-@click.option("--sample", metavar="N%", type=Percent(), default="100", help="Check only N% of the segments.")
+@click.option("--sample", metavar="N%", type=PercentType(), default="100", help="Check only N% of the segments.")
 @click.option("--budget-requests", metavar="N", type=click.IntRange(min=1), help="Make at most N requests.")
-@click.option("--budget-bytes", metavar="N", type=Bytes(1), help="Read at most N bytes, such as 10GiB.")
-@click.option("--resume", metavar="FILE", type=PLACE, help="Save progress to FILE and resume from it on the next run.")
+@click.option("--budget-bytes", metavar="N", type=SizeType(1), help="Read at most N bytes, such as 10GiB.")
+@click.option("--resume", metavar="FILE", type=PATH, help="Save progress to FILE and resume from it on the next run.")
 @click.option("--heal", is_flag=True, help="Make the daemon re-upload corrupt segments that are still local.")
 @click.option("--anew", is_flag=True, help="Start over instead of resuming an unfinished run.")
 @json_option
 def verify(
-    options: Options,
+    options: CommandLineOptions,
     deep: bool,
     sample: float,
     budget_requests: int | None,
@@ -72,11 +72,13 @@ def verify(
     with _load_settings(options) as (settings, has_state):
         url = settings.remote.url
         if url is None:
-            raise Usage("no bucket given: pass --remote URL, or the --data, --state or -c of a tierd with a bucket")
+            raise UsageError(
+                "no bucket given: pass --remote URL, or the --data, --state or -c of a tierd with a bucket"
+            )
         file = resume or (settings.state_dir / VERIFY if has_state else None)
         report = _run_verification(
             settings,
-            Standing(url=url, deep=deep, percent=sample),
+            VerifyCheckpoint(url=url, deep=deep, percent=sample),
             Budget(budget_requests, budget_bytes),
             file,
             anew=anew,
@@ -91,18 +93,18 @@ def verify(
             _heal(report, settings.control_socket)
         except TierdError as error:  # Do not let main print a second JSON document after the report.
             click.echo(f"tierd: {error}", err=True)
-            return error.exit if isinstance(error, Refused) else exit_of(error)
+            return error.exit if isinstance(error, RequestFailed) else exit_code_for(error)
     return Exit.FAILED if report.verdict is Verdict.FAILURE else Exit.DONE
 
 
-def _heal(report: Report, socket: Path) -> None:
+def _heal(report: VerifyReport, socket: Path) -> None:
     """Send the failed ranges to the daemon, which reads those segments itself before it repairs them."""
     segments = 0
-    for partition in report.standing.reports:
+    for partition in report.checkpoint.reports:
         failed = [[checked.start, checked.stop] for checked in partition.ranges if checked.verdict is Verdict.FAILURE]
         for start in range(0, len(failed), _RANGES_PER_REQUEST):
             ranges = failed[start : start + _RANGES_PER_REQUEST]
-            reply = ask(
+            reply = send_request(
                 socket, "look_into", topic_id=str(partition.topic_id), partition=partition.partition, ranges=ranges
             )
             segments += reply.result["segments"]
@@ -110,14 +112,14 @@ def _heal(report: Report, socket: Path) -> None:
 
 
 @contextmanager
-def _load_settings(options: Options) -> Iterator[tuple[Settings, bool]]:
+def _load_settings(options: CommandLineOptions) -> Iterator[tuple[Settings, bool]]:
     """Yield the settings and whether a state directory exists. With only --remote, no local file is read."""
     if options.data or options.state or options.config or options.remote is None:
         settings = _with_stored_remote(load(options))
         yield settings, settings.state_dir.is_dir()
         return
     with TemporaryDirectory(prefix="tierd-") as empty_state:
-        yield load(Options(state=Path(empty_state), remote=options.remote, sets=options.sets)), False
+        yield load(CommandLineOptions(state=Path(empty_state), remote=options.remote, sets=options.sets)), False
 
 
 def _with_stored_remote(settings: Settings) -> Settings:
@@ -147,26 +149,26 @@ def _local_state(settings: Settings) -> LocalState | None:
 
 def _run_verification(
     settings: Settings,
-    fresh: Standing,
+    fresh: VerifyCheckpoint,
     budget: Budget,
     file: Path | None,
     *,
     anew: bool,
     local: LocalState | None,
-) -> Report:
+) -> VerifyReport:
     clock, disk = SystemClock(), PosixDisk()
 
-    def keep(checkpoint: Standing) -> None:
+    def keep(checkpoint: VerifyCheckpoint) -> None:
         if file is not None:
-            standing.keep(disk, file, checkpoint)
+            standing.save_checkpoint(disk, file, checkpoint)
 
-    saved = None if file is None else standing.load(file)
-    ring = load_ring(settings.remote.encryption.key_files)
+    saved = None if file is None else standing.load_checkpoint(file)
+    ring = load_key_ring(settings.remote.encryption.key_files)
     bucket = replace(open_store(fresh.url, settings.remote, disk=disk, clock=clock), ring=ring)
     try:
-        with verb_progress("verify") as show:
-            initial = standing.begin(saved, fresh, anew=anew)
-            return Verify(
+        with progress_bar("verify") as show:
+            initial = standing.starting_checkpoint(saved, fresh, anew=anew)
+            return Verifier(
                 bucket,
                 clock,
                 initial,
@@ -180,8 +182,8 @@ def _run_verification(
         bucket.store.close()
 
 
-def _progress_callback(show: Callable[[Mapping[str, Any]], None]) -> Callable[[Progress], None]:
-    def report(progress: Progress) -> None:
+def _progress_callback(show: Callable[[Mapping[str, Any]], None]) -> Callable[[VerifyProgress], None]:
+    def report(progress: VerifyProgress) -> None:
         counts = {
             "segments_done": progress.segments_done,
             "segments": progress.segments,
@@ -192,9 +194,9 @@ def _progress_callback(show: Callable[[Mapping[str, Any]], None]) -> Callable[[P
     return report
 
 
-def _document(report: Report) -> dict[str, Any]:
+def _document(report: VerifyReport) -> dict[str, Any]:
     """Return the --json document. End offsets are exclusive."""
-    checkpoint = report.standing
+    checkpoint = report.checkpoint
     return {
         "url": checkpoint.url,
         "archive_id": report.archive_id,
@@ -222,8 +224,8 @@ def _partition_row(report: PartitionReport) -> dict[str, Any]:
     return fields | rest
 
 
-def _print_report(report: Report, *, resumable: bool) -> None:
-    checkpoint = report.standing
+def _print_report(report: VerifyReport, *, resumable: bool) -> None:
+    checkpoint = report.checkpoint
     for problem in report.problems:
         click.echo(f"{Verdict.FAILURE}: {problem}")
     for warning in report.warnings:
@@ -252,6 +254,6 @@ def _print_report(report: Report, *, resumable: bool) -> None:
         click.echo(f"incomplete: the budget ran out at {position}; {hint}", err=True)
 
 
-def _format_range(checked: Range) -> str:
+def _format_range(checked: RangeVerdict) -> str:
     line = f"{checked.verdict}: offsets {checked.start} to {checked.stop - 1}"
     return f"{line}: {'; '.join(checked.reasons)}" if checked.reasons else line

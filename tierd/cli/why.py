@@ -6,11 +6,11 @@ from typing import Any
 import click
 
 from tierd.base.ids import TopicPartition
-from tierd.cli.arguments import Partition
-from tierd.cli.client import NotRunning, ask
-from tierd.cli.places import has_files, json_option, place_options
+from tierd.cli.arguments import PartitionType
+from tierd.cli.client import NotRunning, send_request
+from tierd.cli.places import has_files, json_option, location_options
 from tierd.cli.screen import print_json, size
-from tierd.config.load import Options, load
+from tierd.config.load import CommandLineOptions, load
 
 _MESSAGES = {
     "copy": ("are not in the bucket", "everything is copied to the bucket"),
@@ -21,18 +21,18 @@ _MESSAGES = {
 
 
 @click.command("why", epilog="Example: tierd why orders-0 --data data --local")
-@click.argument("partition", metavar="TOPIC-PARTITION", type=Partition())
-@place_options
+@click.argument("partition", metavar="TOPIC-PARTITION", type=PartitionType())
+@location_options
 @click.option("--local", "question", flag_value="local", help="Explain why the oldest local segment is not evicted.")
 @click.option("--remote", "question", flag_value="remote", help="Explain why the oldest remote segment is not deleted.")
 @json_option
-def why(options: Options, partition: tuple[str, int], question: str | None, as_json: bool) -> int:
+def why(options: CommandLineOptions, partition: tuple[str, int], question: str | None, as_json: bool) -> int:
     """Explain why the next segment of a partition is not copied: the reason, the details, and what to do."""
     question = question or "copy"
     settings = load(options)
     topic, number = partition
     try:
-        answers: Mapping[str, Any] = ask(settings.control_socket, "why", topic=topic, partition=number).result
+        answers: Mapping[str, Any] = send_request(settings.control_socket, "why", topic=topic, partition=number).result
     except NotRunning:
         if not has_files(settings):
             raise

@@ -4,11 +4,11 @@ import asyncio
 import logging
 from typing import Final
 
-from tierd.base.clock import utc
+from tierd.base.clock import format_utc
 from tierd.base.errors import CorruptFile, StartRefused
 from tierd.broker.registry import Registry
-from tierd.broker.security.export import OWED, AccessTier
-from tierd.config.access import Access
+from tierd.broker.security.export import RESTORE_PENDING_KEY, AccessBackupStore
+from tierd.config.access import AccessSettings
 from tierd.remote.access import AccessFile
 from tierd.remote.view import ClaimState
 
@@ -18,12 +18,12 @@ _EARLIER_RUN, _POSSIBLE_EARLIER_RUN, _RESTORED = "an earlier run", "perhaps an e
 _REMEDY: Final = "start with allow.everyone.if.no.acl.found=false; it can be enabled again afterwards"
 
 
-def owe(registry: Registry, *, earlier: bool) -> None:
+def mark_pending(registry: Registry, *, earlier: bool) -> None:
     """Record that a new registry still needs the bucket's ACLs. *earlier*: the bucket is known to have been used."""
-    registry.put(OWED, _EARLIER_RUN if earlier else _POSSIBLE_EARLIER_RUN)
+    registry.put(RESTORE_PENDING_KEY, _EARLIER_RUN if earlier else _POSSIBLE_EARLIER_RUN)
 
 
-def objection(file: AccessFile | None, access: Access, *, earlier: bool) -> str | None:
+def refusal_reason(file: AccessFile | None, access: AccessSettings, *, earlier: bool) -> str | None:
     """Return why starting would admit clients that the lost ACLs denied, or None. *file* is the bucket's backup."""
     if file is None:
         if earlier and access.authorizer and access.allow_without_acl:
@@ -37,12 +37,12 @@ def objection(file: AccessFile | None, access: Access, *, earlier: bool) -> str 
     return None
 
 
-async def settle(registry: Registry, tier: AccessTier, access: Access) -> None:
+async def restore_pending(registry: Registry, tier: AccessBackupStore, access: AccessSettings) -> None:
     """Restore pending ACLs and quotas before clients connect. If the bucket is unreachable, they stay pending.
 
     Raise StartRefused, RemoteUnavailable or DiskFull.
     """
-    pending = registry.get(OWED)
+    pending = registry.get(RESTORE_PENDING_KEY)
     if not pending:
         return
     if tier.claim.state is not ClaimState.HELD:
@@ -54,7 +54,7 @@ async def settle(registry: Registry, tier: AccessTier, access: Access) -> None:
         file = await tier.newest_access()
     except CorruptFile as error:
         raise StartRefused(f"cannot restore ACLs: {error}; remove that object to use the previous backup") from error
-    if (reason := objection(file, access, earlier=pending == _EARLIER_RUN)) is not None:
+    if (reason := refusal_reason(file, access, earlier=pending == _EARLIER_RUN)) is not None:
         raise StartRefused(reason)
     await asyncio.to_thread(_apply_backup, registry, file)
 
@@ -65,11 +65,11 @@ def _apply_backup(registry: Registry, file: AccessFile | None) -> None:
         local_keys = {row[:2] for row in registry.quotas()}
         registry.change_acls(file.acls, ())
         registry.change_quotas([row for row in file.quotas if row[:2] not in local_keys], ())
-        fields = {"rules": len(file.acls), "quotas": len(file.quotas), "as of": utc(file.taken_ms)}
+        fields = {"rules": len(file.acls), "quotas": len(file.quotas), "as of": format_utc(file.taken_ms)}
         log.info("restored ACLs and quotas from the bucket", extra=fields)
         if file.users and not registry.passwords():
             fields = {"users": file.users}
             log.warning(
                 "passwords are not stored in the bucket: recreate the users with `tierd users add`", extra=fields
             )
-    registry.put(OWED, _RESTORED)
+    registry.put(RESTORE_PENDING_KEY, _RESTORED)

@@ -4,15 +4,15 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import asdict, replace
 
-from tierd.base.clock import utc
-from tierd.base.errors import RemoteUnavailable, TierdError, Usage
+from tierd.base.clock import format_utc
+from tierd.base.errors import RemoteUnavailable, TierdError, UsageError
 from tierd.broker.broker import Broker
 from tierd.broker.partition import Partition
-from tierd.broker.retention import going
+from tierd.broker.retention import expired_segments
 from tierd.broker.status import local_waiting
-from tierd.broker.transactions.machine import Refused
-from tierd.broker.turns import in_turns
-from tierd.daemon.bucket_verbs import unless
+from tierd.broker.transactions.machine import TransactionError
+from tierd.broker.turns import iter_yielding
+from tierd.daemon.bucket_verbs import abort_on_error
 from tierd.daemon.failures import all_failures
 from tierd.ipc.calls import Reply
 from tierd.ipc.calls import Request as TiererRequest
@@ -20,14 +20,14 @@ from tierd.remote.failures import Operation, printable
 from tierd.remote.view import Waiting, WaitReason
 from tierd.tiering import messages as m
 from tierd.tiering.costs import cost_document
-from tierd.tiering.link import TierLink
-from tierd.tiering.outlook import Outlook, outlook_of_untiered
+from tierd.tiering.link import TiererClient
+from tierd.tiering.outlook import RetentionPreview, preview_untiered
 from tierd.tiering.usage import month_of
-from tierd.tiering.why import Why, document, why_local, why_uncopied
+from tierd.tiering.why import Explanation, explain_local_segment, explain_upload, explanation_document
 from tierd.web.control import Handler, Progress, Request
-from tierd.web.control import Outcome as Answer
+from tierd.web.control import Response as Answer
 
-_Explanations = tuple[Why | None, Why | None, Why | None]
+_Explanations = tuple[Explanation | None, Explanation | None, Explanation | None]
 
 _STATUS_TIMEOUT_S = 5.0
 """How long `status` waits for the tierer's information about the bucket."""
@@ -35,10 +35,10 @@ _PARTITIONS_PER_TURN = 100
 """The number of partitions to examine before yielding to the event loop."""
 
 
-class AskingVerbs:
+class QueryCommands:
     """Event loop thread only."""
 
-    def __init__(self, broker: Broker, link: TierLink | None, require_tierer: Callable[[], TierLink]) -> None:
+    def __init__(self, broker: Broker, link: TiererClient | None, require_tierer: Callable[[], TiererClient]) -> None:
         """*require_tierer* returns the tierer client, or raises the error with which the command fails."""
         self._broker = broker
         self._link = link
@@ -49,15 +49,15 @@ class AskingVerbs:
 
     async def _call_tierer(self, request: TiererRequest[Reply]) -> Reply:
         link = self._require_tierer()
-        return await unless(link.call(request), lambda: link.heart.silence)
+        return await abort_on_error(link.call(request), lambda: link.heartbeat.unresponsive_reason)
 
     async def _cost(self, request: Request, progress: Progress) -> Answer:
         """Handle {month}. None means the current month."""
         if self._link is None:
-            raise Usage("tierd runs without a bucket, so there are no costs to report")
+            raise UsageError("tierd runs without a bucket, so there are no costs to report")
         link, settings = self._link, self._broker.settings
         month = request.get("month") or month_of(self._broker.partitions.clock.now_ms())
-        used = await unless(link.call(m.GetUsage(month)), lambda: link.heart.silence)
+        used = await abort_on_error(link.call(m.GetUsage(month)), lambda: link.heartbeat.unresponsive_reason)
         stored = () if settings.is_archive else await self._call_tierer(m.GetStored())
         storage_class = settings.remote.s3.storage_class.log  # `.log` objects hold nearly all bytes
         return Answer(cost_document(settings.prices, used, stored, month=month, storage_class=storage_class))
@@ -68,10 +68,10 @@ class AskingVerbs:
         blocker, (previews, unread) = None, await self._preview_untiered(within_ms, topic)
         if self._link is not None:
             reply = await self._call_tierer(m.PreviewRetention(within_ms, topic))
-            blocker = reply.trouble
-            previews += reply.outlooks
+            blocker = reply.blocking_reason
+            previews += reply.previews
         if topic is not None and not previews and self._broker.partitions.topic(topic) is None:
-            raise Usage(f"there is no topic {topic!r}")  # not even a deleted one with remaining objects
+            raise UsageError(f"there is no topic {topic!r}")  # not even a deleted one with remaining objects
         previews.sort(key=lambda preview: (preview.topic, preview.part.partition))
         document = {
             "running": True,
@@ -83,10 +83,10 @@ class AskingVerbs:
         }
         return Answer(document)
 
-    async def _preview_untiered(self, within_ms: int, topic: str | None) -> tuple[list[Outlook], list[str]]:
+    async def _preview_untiered(self, within_ms: int, topic: str | None) -> tuple[list[RetentionPreview], list[str]]:
         """Return the previews of the partitions that are not tiered, and errors for those that cannot be read."""
         previews, unread = [], []
-        async for partition in in_turns(list(self._broker.partitions), _PARTITIONS_PER_TURN):
+        async for partition in iter_yielding(list(self._broker.partitions), _PARTITIONS_PER_TURN):
             if topic is not None and partition.name.topic != topic:
                 continue
             try:
@@ -95,14 +95,14 @@ class AskingVerbs:
                 unread.append(f"{partition}: {error}")
         return [preview for preview in previews if preview is not None and not preview.is_empty], unread
 
-    def _preview(self, partition: Partition, within_ms: int) -> Outlook | None:
+    def _preview(self, partition: Partition, within_ms: int) -> RetentionPreview | None:
         if partition.deleted or partition.offline or partition.remote is not None:
             return None
         if self._link is not None and partition.tiered:
             return None
         view, now_ms = partition.view(), self._broker.partitions.clock.now_ms()
-        expiring = going(view, now_ms, now_ms + within_ms)
-        return outlook_of_untiered(view, expiring, now_ms=now_ms, within_ms=within_ms)
+        expiring = expired_segments(view, now_ms, now_ms + within_ms)
+        return preview_untiered(view, expiring, now_ms=now_ms, within_ms=within_ms)
 
     async def _why(self, request: Request, progress: Progress) -> Answer:
         """Handle {topic, partition}: explain what blocks the next upload, eviction and remote delete."""
@@ -118,23 +118,23 @@ class AskingVerbs:
             (failed for failed in failures if failed.operation is Operation.ARCHIVE and failed.topic), None
         )
         if outage is not None:
-            answers: _Explanations = (Why(reason="offline", detail=outage.reason), None, None)
+            answers: _Explanations = (Explanation(reason="offline", detail=outage.reason), None, None)
         elif unarchived is not None and (partition is None or partition.archived):
             answers = await self._explain_if_known(partition)
-            answers = (Why(reason="unarchived", detail=printable(unarchived.error)), *answers[1:])
+            answers = (Explanation(reason="unarchived", detail=printable(unarchived.error)), *answers[1:])
         elif partition is None:
-            raise Usage(f"there is no partition {topic}-{number}")
+            raise UsageError(f"there is no partition {topic}-{number}")
         else:
             answers = await self._explain(partition)
         names = ("copy", "local", "remote")
-        documents = {name: document(why) for name, why in zip(names, answers, strict=True)}
+        documents = {name: explanation_document(why) for name, why in zip(names, answers, strict=True)}
         return Answer({**documents, "failures": [failure.row() for failure in failures]})
 
     async def _explain_if_known(self, partition: Partition | None) -> _Explanations:
         """The tierer may not know a partition that it cannot archive."""
         try:
             return (None, None, None) if partition is None else await self._explain(partition)
-        except Usage:
+        except UsageError:
             return None, None, None
 
     async def _explain(self, partition: Partition) -> _Explanations:
@@ -153,8 +153,10 @@ class AskingVerbs:
     def _explain_locally(self, partition: Partition, waiting: Waiting) -> _Explanations:
         """Explain the partition from the broker's state alone, without the tierer."""
         view = partition.view()
-        local = why_local(view, (), now_ms=self._broker.partitions.clock.now_ms(), trouble=None, waiting=waiting)
-        return why_uncopied(view, waiting, view.closed), local, None
+        local = explain_local_segment(
+            view, (), now_ms=self._broker.partitions.clock.now_ms(), trouble=None, waiting=waiting
+        )
+        return explain_upload(view, waiting, view.closed), local, None
 
     async def _describe_transaction(self, partition: Partition) -> str:
         """Describe the oldest open transaction: its transactional id, start time and timeout."""
@@ -163,20 +165,20 @@ class AskingVerbs:
             return "the transaction has ended in the meantime"
         first, producer_id = oldest
         try:
-            transactions = await self._broker.parts.transactions.listed()
-        except Refused:
+            transactions = await self._broker.components.transactions.list_all()
+        except TransactionError:
             return "the transaction coordinator is unavailable"
         for name, txn in transactions.items():
-            if txn.producer_id == producer_id and txn.started_ms is not None and not txn.decided:
-                deadline = utc(txn.started_ms + txn.timeout_ms)
-                return f"transactional id {name}, open since {utc(txn.started_ms)}, aborted at {deadline} at the latest"
+            if txn.producer_id == producer_id and txn.started_ms is not None and not txn.is_complete:
+                deadline = format_utc(txn.started_ms + txn.timeout_ms)
+                return f"transactional id {name}, open since {format_utc(txn.started_ms)}, aborted at {deadline} at the latest"
         return (
             "no coordinator knows this transaction, so it will not time out; end it with kafka-transactions.sh "
             f"abort --topic {partition.name.topic} --partition {partition.name.partition} --start-offset {first}"
         )
 
 
-async def conditions(link: TierLink | None, *, archive: bool) -> dict[str, object] | None:
+async def bucket_conditions(link: TiererClient | None, *, archive: bool) -> dict[str, object] | None:
     """Return the bucket's configuration notes and refused deletes, or None if the tierer cannot report them."""
     if link is None or archive or not link.ready:
         return None
@@ -188,7 +190,7 @@ async def conditions(link: TierLink | None, *, archive: bool) -> dict[str, objec
     return {"notes": list(reply.notes), "delete_refused": [asdict(refusal) for refusal in reply.refused]}
 
 
-async def fleet(link: TierLink | None) -> list[dict[str, object]]:
+async def watch_node_reports(link: TiererClient | None) -> list[dict[str, object]]:
     """Return the reports that watch-mode instances have stored in the bucket. Own mode has none."""
     if link is None or not link.polls_bucket or not link.ready:
         return []

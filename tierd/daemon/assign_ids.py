@@ -9,14 +9,14 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
 
-from tierd.base.disk import Disk, publish
+from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
 from tierd.config.resolve import is_internal
 from tierd.config.topic_names import KRAFT_LOG
 from tierd.remote.open import Bucket
 from tierd.remote.topic_ids import read_topic_ids
-from tierd.storage.identity import generate_id, kafka_cluster_id, topic_id_of
+from tierd.storage.identity import generate_id, kafka_cluster_id, read_topic_id
 from tierd.storage.inspection import list_log_directory
 from tierd.storage.metadata import encode_partition_metadata
 from tierd.storage.names import PARTITION_METADATA
@@ -72,7 +72,7 @@ def assign_topic_ids(
         if result.topic_id is not None and not dry_run:
             for number in result.partitions:
                 path = topic.directories[number] / PARTITION_METADATA
-                publish(disk, path, encode_partition_metadata(result.topic_id))
+                write_atomically(disk, path, encode_partition_metadata(result.topic_id))
         yield result
 
 
@@ -140,5 +140,5 @@ def _find_topics(data_dirs: Sequence[Path]) -> dict[str, _Topic]:
             topic = topics.setdefault(name.topic, _Topic())
             if (other := topic.directories.setdefault(name.partition, directory)) != directory:
                 topic.duplicate = f"{other} and {directory} are the same partition; move the outdated one away"
-            topic.ids[name.partition] = topic_id_of(directory)
+            topic.ids[name.partition] = read_topic_id(directory)
     return topics

@@ -15,18 +15,18 @@ from tierd.ipc.calls import Reply
 from tierd.ipc.calls import Request as TiererRequest
 from tierd.tiering import messages as m
 from tierd.tiering.gaps import GapRow
-from tierd.tiering.link import TierLink
+from tierd.tiering.link import TiererClient
 from tierd.tiering.pausing import Pause
 from tierd.tiering.sweep import SweptRow
 from tierd.tiering.verbs import Outcome
 from tierd.web.control import Handler, Progress, Request
-from tierd.web.control import Outcome as Answer
+from tierd.web.control import Response as Answer
 
 Result = TypeVar("Result")
 
 _POLL_S = 0.5
 
-EXITS = {
+EXIT_CODES = {
     Outcome.DONE: Exit.DONE,
     Outcome.PINNED: Exit.PINNED,
     Outcome.UNAVAILABLE: Exit.BUCKET_SILENT,
@@ -36,28 +36,28 @@ EXITS = {
 }
 
 
-class Silent(RemoteUnavailable):
+class WaitAborted(RemoteUnavailable):
     """A wait for the tierer was abandoned. The message is the reason."""
 
 
-async def unless(work: Coroutine[Any, Any, Result], get_error: Callable[[], str | None]) -> Result:
+async def abort_on_error(work: Coroutine[Any, Any, Result], get_error: Callable[[], str | None]) -> Result:
     """Return the result of *work*. Cancel it and raise WaitAborted as soon as *get_error* returns a message."""
     task = asyncio.ensure_future(work)
     try:
         while not (await asyncio.wait({task}, timeout=_POLL_S))[0]:
             reason = get_error()
             if reason is not None:
-                raise Silent(reason)
+                raise WaitAborted(reason)
         return task.result()
     finally:
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
 
 
-class BucketVerbs:
+class BucketCommands:
     """Event loop thread only."""
 
-    def __init__(self, require_tierer: Callable[[], TierLink]) -> None:
+    def __init__(self, require_tierer: Callable[[], TiererClient]) -> None:
         """*require_tierer* returns the tierer client, or raises the error with which the command fails."""
         self._require_tierer = require_tierer
 
@@ -73,7 +73,7 @@ class BucketVerbs:
 
     async def _call_tierer(self, request: TiererRequest[Reply]) -> Reply:
         link = self._require_tierer()
-        return await unless(link.call(request), lambda: link.heart.silence)
+        return await abort_on_error(link.call(request), lambda: link.heartbeat.unresponsive_reason)
 
     async def _sweep(self, request: Request, progress: Progress) -> Answer:
         dry_run, purge = bool(request.get("dry_run")), bool(request.get("purge"))
@@ -91,7 +91,7 @@ class BucketVerbs:
                 "version_bytes": result.version_bytes,
                 "delete_refused": [asdict(refusal) for refusal in result.refused],
             },
-            EXITS[result.outcome],
+            EXIT_CODES[result.outcome],
         )
 
     async def _recheck(self, request: Request, progress: Progress) -> Answer:

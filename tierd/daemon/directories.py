@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from tierd.base.errors import CorruptFile, DiskFull, StartRefused
-from tierd.broker.homes import Home, unusable
-from tierd.broker.outages import NOWHERE
+from tierd.broker.homes import DataDir, unusable_data_dir
+from tierd.broker.outages import NO_DIRECTORY
 from tierd.broker.registry import Registry
 from tierd.config.model import Settings
 from tierd.storage.directory import LogDirectory
@@ -65,7 +65,7 @@ class DataDirectories:
     lost: frozenset[Path] = frozenset()
     """Directories that the operator declared lost. Their partitions continue from the bucket, or start empty."""
     usable: list[LogDirectory] = field(default_factory=list)
-    unusable: list[Home] = field(default_factory=list)
+    unusable: list[DataDir] = field(default_factory=list)
     _disk_full: bool = False
     """Whether a directory failed because its disk is full, in which case a restart may succeed."""
     _known: dict[str, Path | None] = field(default_factory=dict)
@@ -112,7 +112,7 @@ class DataDirectories:
     def _mark_unusable(self, path: Path, directory_id: str | None, reason: str) -> None:
         log.error("data directory cannot be used", extra={"path": str(path), "why": reason})
         if path not in self.lost:
-            self.unusable.append(unusable(path, directory_id, reason))
+            self.unusable.append(unusable_data_dir(path, directory_id, reason))
 
     def _require_usable(self) -> None:
         if not self.usable:
@@ -151,7 +151,7 @@ class DataDirectories:
     def _forget(self, registry: Registry, lost_id: str) -> None:
         partitions = [partition for partition, directory_id in registry.placements().items() if directory_id == lost_id]
         log.warning("data directory is lost", extra={"path": str(self._known[lost_id]), "partitions": len(partitions)})
-        registry.place(dict.fromkeys(partitions, NOWHERE))
+        registry.place(dict.fromkeys(partitions, NO_DIRECTORY))
         del self._known[lost_id]
 
     def _describe(self, ids: Iterable[str]) -> str:
@@ -175,7 +175,7 @@ class DataDirectories:
                 raise error
         self._require_usable()
 
-    def remember(self, registry: Registry) -> None:
+    def record(self, registry: Registry) -> None:
         """Record the directories, after all their partitions are registered. An empty one may be omitted later."""
         paths = {str(directory.directory_id): str(directory.path) for directory in self.usable}
         offline = {

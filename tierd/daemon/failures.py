@@ -5,15 +5,15 @@ from collections.abc import Iterable
 
 from tierd.base.errors import TierdError
 from tierd.broker.broker import Broker
-from tierd.broker.problems import Kind, Problem
+from tierd.broker.problems import Problem, ProblemKind
 from tierd.broker.status import TIERER_WAIT_S
 from tierd.broker.unarchived import unarchived_partitions
 from tierd.remote.failures import Failure, Operation
 from tierd.tiering import messages as m
-from tierd.tiering.link import TierLink
+from tierd.tiering.link import TiererClient
 
 
-async def all_failures(broker: Broker, link: TierLink | None) -> tuple[list[Failure], list[Problem]]:
+async def all_failures(broker: Broker, link: TiererClient | None) -> tuple[list[Failure], list[Problem]]:
     """Return all archiving failures, and the problems that they add to the broker's own."""
     if link is None:
         return [], []
@@ -23,12 +23,12 @@ async def all_failures(broker: Broker, link: TierLink | None) -> tuple[list[Fail
 
 def export_failures(broker: Broker) -> list[Failure]:
     """Return the failures to produce group and ACL backups. Failures to write them are recorded by the tierer."""
-    return [export.failure for export in broker.parts.exports if export.failure is not None]
+    return [export.failure for export in broker.components.exports if export.failure is not None]
 
 
-async def _tierer_failures(link: TierLink) -> tuple[Failure, ...]:
+async def _tierer_failures(link: TiererClient) -> tuple[Failure, ...]:
     """Return nothing while the tierer is unresponsive, which is reported separately."""
-    if link.heart.silence is not None:
+    if link.heartbeat.unresponsive_reason is not None:
         return ()
     try:
         async with asyncio.timeout(TIERER_WAIT_S):
@@ -41,7 +41,9 @@ def _problems(failures: Iterable[Failure]) -> list[Problem]:
     """Convert failures to problems, except refused deletes, which have their own list in the status document."""
     return [
         Problem(
-            Kind.UNARCHIVED if failure.operation is Operation.ARCHIVE else Kind.FAILING, failure.where, failure.detail
+            ProblemKind.UNARCHIVED if failure.operation is Operation.ARCHIVE else ProblemKind.FAILING,
+            failure.where,
+            failure.detail,
         )
         for failure in failures
         if failure.operation is not Operation.REFUSED_DELETE

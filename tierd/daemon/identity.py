@@ -5,15 +5,15 @@ import socket
 from pathlib import Path
 
 from tierd.base.ids import ID_BYTES, Uuid
-from tierd.remote.owner import Holder
-from tierd.tiering.options import Identity
+from tierd.remote.owner import ClaimHolder
+from tierd.tiering.options import RunIdentity
 
 _MACHINE_ID = Path("/etc/machine-id")
 
 
-def identity(directory_id: Uuid, inode: int) -> Identity:
+def new_identity(directory_id: Uuid, inode: int) -> RunIdentity:
     """Return an identity with a new incarnation id. The host name substitutes for a missing machine id (containers)."""
     machine = _MACHINE_ID.read_text().strip() if _MACHINE_ID.exists() else ""
     host = socket.gethostname()
-    holder = Holder(directory_id=str(directory_id), machine_id=machine or host, inode=inode)
-    return Identity(holder=holder, host=host, incarnation=Uuid(os.urandom(ID_BYTES)))
+    holder = ClaimHolder(directory_id=str(directory_id), machine_id=machine or host, inode=inode)
+    return RunIdentity(holder=holder, host=host, incarnation=Uuid(os.urandom(ID_BYTES)))

@@ -5,13 +5,13 @@ from tierd.remote.groups import GroupFile, parse_groups
 from tierd.remote.keys import Series
 from tierd.remote.view import Claim
 from tierd.tiering import messages as m
-from tierd.tiering.link import TierLink
+from tierd.tiering.link import TiererClient
 
 
-class KeptFiles:
+class MetadataBackupClient:
     """The broker's OffsetBackupStore and AccessBackupStore. Event loop thread only. Methods raise RemoteUnavailable."""
 
-    def __init__(self, link: TierLink) -> None:
+    def __init__(self, link: TiererClient) -> None:
         self._link = link
 
     @property

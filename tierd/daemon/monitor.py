@@ -7,15 +7,15 @@ from collections.abc import Iterable, Iterator, Sequence
 from tierd import __version__
 from tierd.base.errors import TierdError
 from tierd.broker.broker import Broker
-from tierd.broker.homes import Home
-from tierd.broker.problems import Kind, Problem, problems
-from tierd.broker.status import TIERER_WAIT_S, status
-from tierd.daemon.bucket_verbs import unless
+from tierd.broker.homes import DataDir
+from tierd.broker.problems import Problem, ProblemKind, list_problems
+from tierd.broker.status import TIERER_WAIT_S, build_status
+from tierd.daemon.bucket_verbs import abort_on_error
 from tierd.daemon.failures import all_failures, export_failures
 from tierd.remote.failures import Failure, Operation
 from tierd.remote.view import ClaimState
 from tierd.tiering import messages as m
-from tierd.tiering.link import TierLink
+from tierd.tiering.link import TiererClient
 from tierd.tiering.usage import UsageRow
 from tierd.web.health import Health, HealthState
 from tierd.web.metrics import Sample, broker_samples, partition_samples
@@ -25,10 +25,10 @@ _MAX_LISTED = 5
 """How many problems of each kind /health lists. `tierd status` lists all."""
 
 
-class Monitor:
+class HealthMonitor:
     """Event loop thread only. All methods are fast and read-only."""
 
-    def __init__(self, broker: Broker, link: TierLink | None) -> None:
+    def __init__(self, broker: Broker, link: TiererClient | None) -> None:
         self._broker = broker
         self._link = link
 
@@ -39,15 +39,15 @@ class Monitor:
             claim = "archive mode (read-only)"
         elif self._broker.settings.is_watch:
             claim = f"watch mode for Kafka node {self._broker.settings.node_id}"
-        elif self._link is not None and self._link.heart.paused:
+        elif self._link is not None and self._link.heartbeat.paused:
             claim += ", copying is paused (tierd resume)"
         if self._throttled_directories():
             claim += ", low on disk space: producers are throttled"
         connections = self._broker.server.connections
         return f"{self._partition_count} partitions, {connections} connections, {claim}"
 
-    def _throttled_directories(self) -> list[Home]:
-        return self._broker.parts.slow_disks.slowed()
+    def _throttled_directories(self) -> list[DataDir]:
+        return self._broker.components.disk_throttle.throttled_dirs()
 
     @property
     def _partition_count(self) -> int:
@@ -56,7 +56,7 @@ class Monitor:
     async def refresh(self) -> None:
         """Update the tierer state that `health` reports."""
         if self._link is not None:
-            await self._link.heart.refresh()
+            await self._link.heartbeat.refresh()
 
     def health(self) -> Health:
         failing, degraded = self._reasons()
@@ -67,7 +67,7 @@ class Monitor:
 
     def _reasons(self) -> tuple[list[str], list[str]]:
         reserve = self._broker.settings.disk_reserve_bytes
-        directories = list(self._broker.partitions.homes)
+        directories = list(self._broker.partitions.data_dirs)
         failing = [
             f"{directory.path} is full: Produce requests are rejected"
             for directory in directories
@@ -90,17 +90,17 @@ class Monitor:
                 failing.append(f"the bucket has another owner: {claim.detail}")
             elif claim.state is ClaimState.PENDING:
                 degraded.append(f"uploads are suspended: {claim.detail}")
-            if self._link.trouble is not None:
-                degraded.append(self._link.trouble)
-            degraded += self._link.heart.hindrances
-            degraded += self._link.heart.failures
+            if self._link.problem is not None:
+                degraded.append(self._link.problem)
+            degraded += self._link.heartbeat.blocking_conditions
+            degraded += self._link.heartbeat.failures
             degraded += map(str, export_failures(self._broker))
-        degraded += _summarize(problems(self._broker.partitions))
+        degraded += _summarize(list_problems(self._broker.partitions))
         return failing, degraded
 
     async def samples(self) -> Iterable[Sample]:
         document, (failures, failure_problems) = await asyncio.gather(
-            status(self._broker.partitions, self._link), all_failures(self._broker, self._link)
+            build_status(self._broker.partitions, self._link), all_failures(self._broker, self._link)
         )
         rows = document["partitions"]
         assert isinstance(rows, list)
@@ -120,7 +120,9 @@ class Monitor:
         link = self._link
         try:
             async with asyncio.timeout(TIERER_WAIT_S):
-                rows = await unless(link.call(m.GetUsage(since_start=True)), lambda: link.heart.silence)
+                rows = await abort_on_error(
+                    link.call(m.GetUsage(since_start=True)), lambda: link.heartbeat.unresponsive_reason
+                )
         except (TierdError, TimeoutError):
             return []
         return [sample for row in rows for sample in _usage_samples(row)]
@@ -144,19 +146,19 @@ class Monitor:
         ]
 
     def _session_samples(self) -> Iterator[Sample]:
-        sessions = self._broker.parts.fetch_sessions
+        sessions = self._broker.components.fetch_sessions
         yield Sample("tierd_fetch_sessions", len(sessions))
         yield Sample("tierd_fetch_session_partitions", sessions.partitions)
         yield Sample("tierd_fetch_session_evictions", sessions.evicted)
 
     def _directory_samples(self) -> Iterator[Sample]:
-        for directory in self._broker.partitions.homes:
+        for directory in self._broker.partitions.data_dirs:
             label, space = (str(directory.path),), directory.space()
             yield Sample("tierd_directory_offline", int(not directory.online), label)
             yield Sample("tierd_disk_free_bytes", None if space is None else space[1], label)
-            if (throttle := self._broker.parts.slow_disks).on:
-                yield Sample("tierd_disk_pause_seconds", throttle.pause_of(directory) / 1000, label)
-                yield Sample("tierd_disk_pause_milliseconds", throttle.pause_of(directory), label)
+            if (throttle := self._broker.components.disk_throttle).enabled:
+                yield Sample("tierd_disk_pause_seconds", throttle.delay_for(directory) / 1000, label)
+                yield Sample("tierd_disk_pause_milliseconds", throttle.delay_for(directory), label)
         yield Sample("tierd_moves", len(list(self._broker.moves)))
 
     def _failure_samples(self, failures: Sequence[Failure]) -> Iterator[Sample]:
@@ -165,8 +167,8 @@ class Monitor:
             yield from (Sample("tierd_archiving_failures", counts[name], (name.value,)) for name in Operation)
 
     def _problem_samples(self, failure_problems: Sequence[Problem]) -> Iterator[Sample]:
-        counts = Counter(problem.kind for problem in (*problems(self._broker.partitions), *failure_problems))
-        for kind in Kind:
+        counts = Counter(problem.kind for problem in (*list_problems(self._broker.partitions), *failure_problems))
+        for kind in ProblemKind:
             yield Sample("tierd_problems", counts[kind], (str(kind),))
 
     def _tier_samples(self) -> list[Sample]:
@@ -174,14 +176,14 @@ class Monitor:
             return []
         return [
             *(Sample("tierd_claim", int(self._link.claim.state is state), (str(state),)) for state in ClaimState),
-            Sample("tierd_tierer_up", int(self._link.ready and self._link.heart.silence is None)),
-            Sample("tierd_tierer_silent_seconds", self._link.heart.silent_ms / 1000),
-            Sample("tierd_tierer_silent_milliseconds", self._link.heart.silent_ms),
-            Sample("tierd_bucket_silent_seconds", self._link.heart.bucket_silent_ms / 1000),
-            Sample("tierd_bucket_silent_milliseconds", self._link.heart.bucket_silent_ms),
+            Sample("tierd_tierer_up", int(self._link.ready and self._link.heartbeat.unresponsive_reason is None)),
+            Sample("tierd_tierer_silent_seconds", self._link.heartbeat.unresponsive_ms / 1000),
+            Sample("tierd_tierer_silent_milliseconds", self._link.heartbeat.unresponsive_ms),
+            Sample("tierd_bucket_silent_seconds", self._link.heartbeat.bucket_unresponsive_ms / 1000),
+            Sample("tierd_bucket_silent_milliseconds", self._link.heartbeat.bucket_unresponsive_ms),
             Sample("tierd_tierer_starts", 1 + self._link.restarts),
-            Sample("tierd_copies_paused", int(self._link.heart.paused)),
-            Sample("tierd_pinned_bytes", self._link.heart.pinned_bytes),
+            Sample("tierd_copies_paused", int(self._link.heartbeat.paused)),
+            Sample("tierd_pinned_bytes", self._link.heartbeat.pinned_bytes),
         ]
 
 
@@ -196,7 +198,7 @@ def _usage_samples(row: UsageRow) -> Iterator[Sample]:
 
 def _summarize(all_problems: Sequence[Problem]) -> Iterator[str]:
     """List the first few problems of each kind and count the rest, because one failed disk can cause thousands."""
-    by_kind: dict[Kind, list[Problem]] = {}
+    by_kind: dict[ProblemKind, list[Problem]] = {}
     for problem in all_problems:
         by_kind.setdefault(problem.kind, []).append(problem)
     for kind, of_kind in by_kind.items():

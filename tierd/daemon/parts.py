@@ -10,49 +10,49 @@ from tierd.base.clock import Clock, SystemClock
 from tierd.base.disk import Disk
 from tierd.base.errors import StartRefused
 from tierd.base.ids import TopicPartition
-from tierd.broker.archived import Archived, logs_without_files
+from tierd.broker.archived import ArchivedTopics, remote_only_log_factory
 from tierd.broker.broker import Broker
-from tierd.broker.homes import Home
-from tierd.broker.local_tier import LocalLog
-from tierd.broker.partitions import Partitions
-from tierd.broker.producer_ids import stay_above
-from tierd.broker.recovering import abort_inherited, made_here
+from tierd.broker.homes import DataDir
+from tierd.broker.local_tier import TiererCallbacks
+from tierd.broker.partitions import PartitionManager
+from tierd.broker.producer_ids import skip_earlier_ids
+from tierd.broker.recovering import abort_inherited_transactions, clear_adopted_flags
 from tierd.broker.registry import Registry, settings_for, topic_id_for
-from tierd.broker.watched import Watched
+from tierd.broker.watched import WatchedTopics
 from tierd.config.model import Settings
 from tierd.config.state_files import CATALOG, REGISTRY, SET_ASIDE
 from tierd.daemon import access, recovery, remote_binding, state
 from tierd.daemon.directories import DataDirectories, open_registry
-from tierd.daemon.identity import identity
-from tierd.daemon.kept_files import KeptFiles
-from tierd.daemon.topic_ids import TopicIds, of_bucket, of_catalog, of_neighbours
+from tierd.daemon.identity import new_identity
+from tierd.daemon.kept_files import MetadataBackupClient
+from tierd.daemon.topic_ids import TopicIdLookup, bucket_source, catalog_source, sibling_source
 from tierd.remote.view import ClaimState
 from tierd.storage import ballast
 from tierd.storage.directory import LogDirectory
 from tierd.storage.disk import PosixDisk
-from tierd.storage.folders import make_folder
+from tierd.storage.folders import make_directory
 from tierd.storage.progress import OnProgress, no_progress
 from tierd.tiering.archive.link import ArchiveSession
-from tierd.tiering.link import ARCHIVE_COMMAND, COMMAND, WATCH_COMMAND, TierLink
+from tierd.tiering.link import ARCHIVE_COMMAND, COMMAND, WATCH_COMMAND, TiererClient
 from tierd.tiering.options import OpenReport, OpenRequest, TiererOptions, TopicState
 from tierd.tiering.own_session import OwnSession
 from tierd.tiering.watching.link import WatchSession
 from tierd.tiering.watching.options import watch_options
-from tierd.worker.link import CLEANING, WorkerLink
+from tierd.worker.link import LOW_PRIORITY_COMMAND, WorkerClient
 
 log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
-class Opened:
+class LocalStorage:
     """The data directories and the registry. They are opened in a thread, and belong to the event loop afterwards."""
 
     settings: Settings
     clock: Clock = field(default_factory=SystemClock)
     disk: Disk = field(default_factory=PosixDisk)
-    tierer: Sequence[str] = COMMAND
+    tierer_command: Sequence[str] = COMMAND
     """The command line that starts the tierer."""
-    archivist: Sequence[str] = ARCHIVE_COMMAND
+    archive_command: Sequence[str] = ARCHIVE_COMMAND
     """The command line that starts the tierer in archive mode."""
     on_progress: OnProgress = no_progress
     lost: Sequence[Path] = ()
@@ -69,7 +69,7 @@ class Opened:
         return self._directories.usable
 
     @property
-    def unusable(self) -> list[Home]:
+    def unusable(self) -> list[DataDir]:
         return self._directories.unusable
 
     @property
@@ -89,12 +89,12 @@ class Opened:
         Raise StartRefused, DiskFull, OSError, or an error of `on_progress`. The caller must then call `close`.
         """
         try:
-            make_folder(self.disk, self.settings.state_dir)
+            make_directory(self.disk, self.settings.state_dir)
         except OSError as error:
             raise StartRefused(
                 f"cannot create the state directory {self.settings.state_dir}: {error.strerror}; pass --state DIR"
             ) from error
-        ballast.look(self.settings.state_dir)
+        ballast.update_ballast(self.settings.state_dir)
         self._registry = open_registry(self.settings.state_dir / REGISTRY)
         self._directories.lock(self._lock, self._registry)
         state.check_mode(self.registry, self.settings.mode, self.settings.state_dir)
@@ -108,21 +108,21 @@ class Opened:
 
         self._directories.load(load)
 
-    def _topic_ids(self) -> TopicIds:
+    def _topic_ids(self) -> TopicIdLookup:
         settings = self.settings
         registered = topic_id_for(self.registry)
-        return TopicIds(
+        return TopicIdLookup(
             [
                 ("the registry", lambda topic: filter(None, [registered(TopicPartition(topic, 0))])),
-                ("the other partitions", of_neighbours(directory.path for directory in self.directories)),
-                ("the catalog", of_catalog(settings.state_dir / CATALOG)),
-                ("the bucket", of_bucket(settings.remote, self.disk, self.clock)),
+                ("the other partitions", sibling_source(directory.path for directory in self.directories)),
+                ("the catalog", catalog_source(settings.state_dir / CATALOG)),
+                ("the bucket", bucket_source(settings.remote, self.disk, self.clock)),
             ]
         )
 
-    def remember(self) -> None:
+    def record_directories(self) -> None:
         """Record the data directories. Call this once all their partitions are in the registry."""
-        self._directories.remember(self.registry)
+        self._directories.record(self.registry)
 
     def _lock(self, path: Path, cluster_id: str | None) -> LogDirectory:
         return LogDirectory.lock(
@@ -150,19 +150,19 @@ class Opened:
             raise first_error
 
 
-async def assemble(
-    storage: Opened,
+async def assemble_own_mode(
+    storage: LocalStorage,
     *,
     take_over: bool = False,
     recover: bool = False,
     begin_phase: Callable[[Callable[[], str]], None] = lambda text: None,
-) -> tuple[Broker, TierLink | None]:
+) -> tuple[Broker, TiererClient | None]:
     """Claim the bucket, start each log at or after its remote end offset, and build the broker.
 
     *begin_phase* receives a function that describes the progress of each slow phase. Raise StartRefused.
     """
     settings, registry, clock = storage.settings, storage.registry, storage.clock
-    recovering = recovery.begin(registry, storage.directories, settings.remote.url, asked_for=recover)
+    recovering = recovery.begin_recovery(registry, storage.directories, settings.remote.url, asked_for=recover)
     partitions = _load_partitions(storage)
     if take_over and recovering is None:
         _require_partitions(settings, partitions)
@@ -170,37 +170,39 @@ async def assemble(
     if settings.remote.url is None:
         await partitions.begin(local_epoch + 1, {}, None)
         broker = _build_broker(storage, partitions, None)
-        await abort_inherited(partitions, broker.parts.markers)
+        await abort_inherited_transactions(partitions, broker.components.markers)
         return broker, None
-    local = LocalLog(partitions, storage.clock)
-    local.tier = link = TierLink(tierer_options(settings), clock, command=storage.tierer)
+    local = TiererCallbacks(partitions, storage.clock)
+    local.tier = link = TiererClient(tierer_options(settings), clock, command=storage.tierer_command)
     begin_phase(_describe_scan(clock))
     request = OpenRequest(
         views=tuple(partition.view() for partition in partitions),
         topics=tuple(_topic_states(partitions)),
         claimed=None,
         local_epoch=local_epoch,
-        identity=identity(*state.holder(registry, storage.directories)),
+        identity=new_identity(*state.claim_holder(registry, storage.directories)),
         recover=take_over or recover,
         registry_epoch=state.last_epoch(registry),
         archive_id=state.archive_id(registry),
-        offline=tuple(part for part, _ in partitions.outages),
+        offline=tuple(part for part, _ in partitions.offline_partitions),
         lost_host=recovering is not None,
-        if_silent=not take_over,
+        only_if_owner_idle=not take_over,
     )
     report = await link.start(OwnSession(link, local, request))
     remote_binding.record_remote(registry, settings.remote, claimed=report.claim.state is ClaimState.HELD)
     await _record_bucket_state(registry, partitions, local, link, report)
     try:
-        await access.settle(registry, KeptFiles(link), settings.access)
+        await access.restore_pending(registry, MetadataBackupClient(link), settings.access)
         if recovering is not None:
-            await recovering.take_topics(partitions, report)
+            await recovering.create_topics(partitions, report)
         begin_phase(partial(_describe_partition_start, partitions))
-        await partitions.begin(report.claim.epoch, report.remotes, link, waiting=report.waiting, outside=report.outside)
+        await partitions.begin(
+            report.claim.epoch, report.remotes, link, waiting=report.waiting, outside=report.diverged
+        )
         broker = _build_broker(storage, partitions, link)
         if recovering is not None:
             await recovering.finish(broker, link)
-        await abort_inherited(partitions, broker.parts.markers)
+        await abort_inherited_transactions(partitions, broker.components.markers)
     except BaseException:
         await link.close()
         raise
@@ -208,9 +210,9 @@ async def assemble(
     return broker, link
 
 
-def _load_partitions(storage: Opened) -> Partitions:
+def _load_partitions(storage: LocalStorage) -> PartitionManager:
     settings = storage.settings
-    partitions = Partitions(
+    partitions = PartitionManager(
         storage.registry,
         storage.directories,
         settings.topic_defaults,
@@ -219,11 +221,11 @@ def _load_partitions(storage: Opened) -> Partitions:
         unusable=storage.unusable,
     )
     partitions.load()
-    storage.remember()
+    storage.record_directories()
     return partitions
 
 
-def _require_partitions(settings: Settings, partitions: Partitions) -> None:
+def _require_partitions(settings: Settings, partitions: PartitionManager) -> None:
     """Raise StartRefused if there are no user partitions, because --take-over needs a copy of a data directory."""
     if all(partition.internal for partition in partitions):
         raise StartRefused(
@@ -233,20 +235,22 @@ def _require_partitions(settings: Settings, partitions: Partitions) -> None:
 
 
 async def _record_bucket_state(
-    registry: Registry, partitions: Partitions, local: LocalLog, link: TierLink, report: OpenReport
+    registry: Registry, partitions: PartitionManager, local: TiererCallbacks, link: TiererClient, report: OpenReport
 ) -> None:
     """Record what the tierer found in the bucket, for starting the partitions and for the next startup."""
-    await partitions.changes.settle()
+    await partitions.changes.drain()
     if state.last_epoch(registry) is None:  # a new registry inherits its predecessor's state from the bucket
         if report.claimed_ms is not None:
-            stay_above(registry, report.claimed_ms)
+            skip_earlier_ids(registry, report.claimed_ms)
         if report.claimed_ms is not None or report.claim.state is not ClaimState.HELD:
-            access.owe(registry, earlier=report.claimed_ms is not None)
-        await made_here(partitions, (topic.topic_id for topic in report.topics if topic.adopted is False), link)
-    if not local.unnoted:  # otherwise the next startup must read the bucket's newer settings again
-        state.remember_epoch(registry, report.claim.epoch)
+            access.mark_pending(registry, earlier=report.claimed_ms is not None)
+        await clear_adopted_flags(
+            partitions, (topic.topic_id for topic in report.topics if topic.adopted is False), link
+        )
+    if not local.unsaved_configs:  # otherwise the next startup must read the bucket's newer settings again
+        state.record_epoch(registry, report.claim.epoch)
     if report.claim.state is ClaimState.HELD:
-        state.remember_archive(registry, report.archive_id)
+        state.record_archive_id(registry, report.archive_id)
 
 
 def _describe_scan(clock: Clock) -> Callable[[], str]:
@@ -255,12 +259,12 @@ def _describe_scan(clock: Clock) -> Callable[[], str]:
     return lambda: f"scanning the bucket ({(clock.monotonic_ms() - started_ms) // 1000} s)"
 
 
-def _describe_partition_start(partitions: Partitions) -> str:
+def _describe_partition_start(partitions: PartitionManager) -> str:
     started = sum(partition.log.leader_epoch == partitions.epoch for partition in partitions)
     return f"starting partitions: {started} of {len(partitions)}"
 
 
-async def assemble_archive(storage: Opened) -> tuple[Broker, TierLink]:
+async def assemble_read_only(storage: LocalStorage) -> tuple[Broker, TiererClient]:
     """Build the broker for archive mode or watch mode, without claiming the bucket.
 
     It serves the bucket's topics and, in watch mode, Kafka's local segments. Only its internal topics are writable.
@@ -268,11 +272,13 @@ async def assemble_archive(storage: Opened) -> tuple[Broker, TierLink]:
     """
     settings, registry, clock, partitions = storage.settings, storage.registry, storage.clock, _load_partitions(storage)
     directory = storage.directories[0]
-    link = TierLink(tierer_options(settings), clock, command=WATCH_COMMAND if settings.is_watch else storage.archivist)
+    link = TiererClient(
+        tierer_options(settings), clock, command=WATCH_COMMAND if settings.is_watch else storage.archive_command
+    )
     if settings.is_watch:
-        await link.start(WatchSession(link, Watched(partitions, directory)))
+        await link.start(WatchSession(link, WatchedTopics(partitions, directory)))
     else:
-        await link.start(ArchiveSession(link, Archived(partitions, logs_without_files(directory))))
+        await link.start(ArchiveSession(link, ArchivedTopics(partitions, remote_only_log_factory(directory))))
     remote_binding.store_remote(registry, settings.remote)
     try:
         local_epoch = max((partition.log.leader_epoch for partition in partitions), default=-1)
@@ -297,9 +303,9 @@ def tierer_options(settings: Settings) -> TiererOptions:
     )
 
 
-def _build_broker(storage: Opened, partitions: Partitions, link: TierLink | None) -> Broker:
+def _build_broker(storage: LocalStorage, partitions: PartitionManager, link: TiererClient | None) -> Broker:
     settings, clock = storage.settings, storage.clock
-    worker = WorkerLink(clock, command=CLEANING) if settings.cleaner.enabled else None
+    worker = WorkerClient(clock, command=LOW_PRIORITY_COMMAND) if settings.cleaner.enabled else None
     return Broker(
         settings,
         storage.registry,
@@ -308,12 +314,12 @@ def _build_broker(storage: Opened, partitions: Partitions, link: TierLink | None
         clock,
         cluster_id=storage.cluster_id,
         worker=worker,
-        looker=WorkerLink(clock),
-        files=None if link is None else KeptFiles(link),
+        looker=WorkerClient(clock),
+        files=None if link is None else MetadataBackupClient(link),
     )
 
 
-def _topic_states(partitions: Partitions) -> list[TopicState]:
+def _topic_states(partitions: PartitionManager) -> list[TopicState]:
     """Return the live topics and the deleted ones whose tombstone is not in the bucket yet, except internal topics."""
     live = [topic.row for topic in partitions.topics() if not topic.internal and not topic.read_only]
     return [

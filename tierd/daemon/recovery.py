@@ -9,16 +9,16 @@ import logging
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from tierd.base.clock import utc
+from tierd.base.clock import format_utc
 from tierd.base.errors import RemoteUnavailable, StartRefused
 from tierd.broker.broker import Broker
-from tierd.broker.partitions import Partitions
-from tierd.broker.recovering import restore_groups, take_topics
+from tierd.broker.partitions import PartitionManager
+from tierd.broker.recovering import restore_groups, restore_topics
 from tierd.broker.registry import INHERITED, Registry, TopicRow
-from tierd.daemon.kept_files import KeptFiles
+from tierd.daemon.kept_files import MetadataBackupClient
 from tierd.remote.view import ClaimState
 from tierd.storage.directory import LogDirectory
-from tierd.tiering.link import TierLink
+from tierd.tiering.link import TiererClient
 from tierd.tiering.options import OpenReport, TopicState
 
 log = logging.getLogger(__name__)
@@ -27,26 +27,26 @@ _MARKER, _IN_PROGRESS, _DONE = "recovery", "under way", ""
 
 
 @dataclass(frozen=True, slots=True)
-class Recovery:
+class DisasterRecovery:
     """A recovery in progress. Event loop thread only."""
 
     registry: Registry
 
-    async def take_topics(self, partitions: Partitions, report: OpenReport) -> None:
+    async def create_topics(self, partitions: PartitionManager, report: OpenReport) -> None:
         """Create the topics that the bucket has. Raise RemoteUnavailable, DiskFull or OSError."""
         if report.claim.state is not ClaimState.HELD:
             raise RemoteUnavailable(f"cannot claim the bucket: {report.claim.detail}; restart to continue the recovery")
-        await take_topics(partitions, _live_topics(report.topics))
+        await restore_topics(partitions, _live_topics(report.topics))
 
-    async def finish(self, broker: Broker, link: TierLink) -> None:
+    async def finish(self, broker: Broker, link: TiererClient) -> None:
         """Restore the consumer group offsets and mark the recovery complete. Raise TierdError or OSError."""
         partitions = broker.partitions
-        file = await KeptFiles(link).newest_groups()
+        file = await MetadataBackupClient(link).newest_groups()
         if file is None:
             log.warning("the bucket has no consumer group offsets: consumers will use auto.offset.reset")
         else:
-            restored = await restore_groups(file, broker.parts.coordinator, partitions)
-            taken = utc(file.taken_ms)
+            restored = await restore_groups(file, broker.components.coordinator, partitions)
+            taken = format_utc(file.taken_ms)
             fields = {"groups": restored.groups, "offsets": restored.offsets, "as of": taken}
             log.info("restored consumer group offsets from the bucket", extra=fields)
             if restored.clamped or restored.dropped:
@@ -60,9 +60,9 @@ class Recovery:
         log.info("recovered from the bucket", extra={"partitions": len(partitions)})
 
 
-def begin(
+def begin_recovery(
     registry: Registry, directories: Sequence[LogDirectory], url: str | None, *, asked_for: bool
-) -> Recovery | None:
+) -> DisasterRecovery | None:
     """Start or resume a recovery, and record it in the registry. Return None if none is requested or unfinished.
 
     Call this before any partition is loaded or created. Raise StartRefused if there is no bucket *url*, or if a
@@ -77,7 +77,7 @@ def begin(
         _require_empty(registry, directories)
         registry.put(_MARKER, _IN_PROGRESS)
     log.warning("resuming the recovery from the bucket" if unfinished else "recovering from the bucket")
-    return Recovery(registry)
+    return DisasterRecovery(registry)
 
 
 def _require_empty(registry: Registry, directories: Iterable[LogDirectory]) -> None:

@@ -5,25 +5,25 @@ import logging
 from collections.abc import Callable
 from dataclasses import asdict
 
-from tierd.base.errors import Usage
+from tierd.base.errors import UsageError
 from tierd.broker.broker import Broker
 from tierd.config.load import SettingsError
 from tierd.config.model import Settings
-from tierd.config.reload import UNCHANGED, Change, changes, taken
+from tierd.config.reload import UNCHANGED, Change, apply_live_settings, find_changes
 from tierd.daemon.parts import tierer_options
-from tierd.tiering.link import TierLink
-from tierd.web.control import Outcome, Progress, Request
+from tierd.tiering.link import TiererClient
+from tierd.web.control import Progress, Request, Response
 
 log = logging.getLogger(__name__)
 
-Read = Callable[[], Settings]
+SettingsLoader = Callable[[], Settings]
 """Loads the settings from the daemon's command line and configuration file. It blocks, and raises SettingsError."""
 
 
-class Reloading:
+class ConfigReloader:
     """Event loop thread only."""
 
-    def __init__(self, broker: Broker, link: TierLink | None, read: Read) -> None:
+    def __init__(self, broker: Broker, link: TiererClient | None, read: SettingsLoader) -> None:
         self._broker = broker
         self._link = link
         self._read = read
@@ -59,14 +59,14 @@ class Reloading:
             except SettingsError as error:
                 log.error("%s: %s", UNCHANGED, error)
 
-    async def verb(self, request: Request, progress: Progress) -> Outcome:
+    async def handle_request(self, request: Request, progress: Progress) -> Response:
         """Handle `tierd config reload`. The result is [{path, before, after, live}]."""
         try:
-            return Outcome([asdict(change) for change in await self.reload()])
+            return Response([asdict(change) for change in await self.reload()])
         except SettingsError as error:
-            raise Usage(f"{UNCHANGED}:\n{error}") from error
+            raise UsageError(f"{UNCHANGED}:\n{error}") from error
 
 
 def _compare(current: Settings, requested: Settings) -> tuple[tuple[Change, ...], Settings]:
     """Return the differences and the settings to apply. Runs in a thread, because validation accesses the disk."""
-    return changes(current, requested), taken(current, requested)
+    return find_changes(current, requested), apply_live_settings(current, requested)

@@ -16,12 +16,12 @@ from typing import Any
 from tierd.base.errors import StartRefused
 from tierd.broker.registry import Registry
 from tierd.config.model import ARCHIVE as ARCHIVE_MODE
-from tierd.config.model import WATCH, Remote, Settings
+from tierd.config.model import WATCH, RemoteSettings, Settings
 from tierd.config.problem import without_credentials
 from tierd.config.state_files import CATALOG, COPIES, REGISTRY
 from tierd.daemon import state
-from tierd.storage.database import DatabaseDamaged, set_aside
-from tierd.tiering.catalog import ARCHIVE, HELD_EPOCH, Catalog
+from tierd.storage.database import DatabaseDamaged, quarantine_database
+from tierd.tiering.catalog import ARCHIVE_ID, HELD_EPOCH, Catalog
 
 log = logging.getLogger(__name__)
 
@@ -43,7 +43,7 @@ class StoredRemote:
     inherited: Mapping[str, Any]
     """Those that came from the environment."""
 
-    def apply(self, remote: Remote) -> Remote:
+    def apply(self, remote: RemoteSettings) -> RemoteSettings:
         """Return *remote* with the stored settings as defaults, unless it names another bucket.
 
         Precedence: configuration, stored configuration, environment, stored environment.
@@ -94,9 +94,9 @@ def check_remote(registry: Registry, settings: Settings) -> None:
             f"start with --remote {known}{move}"
         )
     log.warning("replacing a bucket URL that was never claimed", extra={"old": known, "new": url or "none"})
-    if _catalog_has(state_dir / CATALOG, ARCHIVE):
-        set_aside(state_dir / CATALOG, "before")
-    state.remember_remote(registry, None)
+    if _catalog_has(state_dir / CATALOG, ARCHIVE_ID):
+        quarantine_database(state_dir / CATALOG, "before")
+    state.record_url(registry, None)
 
 
 def is_bound(registry: Registry, settings: Settings) -> bool:
@@ -105,11 +105,11 @@ def is_bound(registry: Registry, settings: Settings) -> bool:
         return True
     if registry.get(_CLAIMED) == state.stored_remote(registry):
         return True
-    file, key = (COPIES, ARCHIVE) if settings.mode == WATCH else (CATALOG, HELD_EPOCH)
+    file, key = (COPIES, ARCHIVE_ID) if settings.mode == WATCH else (CATALOG, HELD_EPOCH)
     return _catalog_has(settings.state_dir / file, key) is not False
 
 
-def record_remote(registry: Registry, remote: Remote, *, claimed: bool) -> None:
+def record_remote(registry: Registry, remote: RemoteSettings, *, claimed: bool) -> None:
     """Record the bucket of this start. Unconfirmed connection settings never replace those of a successful claim."""
     if claimed and remote.url is not None:
         store_remote(registry, remote)
@@ -118,7 +118,7 @@ def record_remote(registry: Registry, remote: Remote, *, claimed: bool) -> None:
         store_remote(registry, remote)
 
 
-def store_remote(registry: Registry, remote: Remote) -> None:
+def store_remote(registry: Registry, remote: RemoteSettings) -> None:
     """Store the URL and the connection settings, replacing any earlier ones."""
     configured: dict[str, object] = {}
     inherited: dict[str, object] = {}
@@ -128,7 +128,7 @@ def store_remote(registry: Registry, remote: Remote) -> None:
         elif (value := _from_environment(name)) is not None:
             inherited[name] = os.path.abspath(value) if name == "ca_bundle" else without_credentials(value)
     connection = {"url": remote.url, "configured": configured, "inherited": inherited}
-    state.remember_remote(registry, remote.url)
+    state.record_url(registry, remote.url)
     _put(registry, _CONNECTION, json.dumps(connection))
 
 

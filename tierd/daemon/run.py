@@ -12,23 +12,23 @@ from tierd.base import descriptors
 from tierd.base.errors import TierdError
 from tierd.base.exits import Exit
 from tierd.broker.broker import Broker
-from tierd.config.explain import adopted
+from tierd.config.explain import explain_adopted
 from tierd.config.model import OWN, Settings
 from tierd.daemon.directories import with_adopted_node_id
-from tierd.daemon.monitor import Monitor
-from tierd.daemon.parts import Opened, assemble, assemble_archive
-from tierd.daemon.reload import Read, Reloading
+from tierd.daemon.monitor import HealthMonitor
+from tierd.daemon.parts import LocalStorage, assemble_own_mode, assemble_read_only
+from tierd.daemon.reload import ConfigReloader, SettingsLoader
 from tierd.daemon.remote_binding import record_remote
-from tierd.daemon.standstill import Standstill
-from tierd.daemon.starting import Starting
-from tierd.daemon.verbs import Verbs
+from tierd.daemon.standstill import EventLoopStallDetector
+from tierd.daemon.starting import StartupProgress
+from tierd.daemon.verbs import ControlCommands
 from tierd.remote.view import ClaimState
 from tierd.storage import ballast
-from tierd.storage.progress import OpeningStopped
-from tierd.tiering.link import TierLink
+from tierd.storage.progress import LoadCancelled
+from tierd.tiering.link import TiererClient
 from tierd.web.control import ControlServer
 from tierd.web.health import HttpServer
-from tierd.web.notify import Notifier
+from tierd.web.notify import SystemdNotifier
 
 log = logging.getLogger(__name__)
 
@@ -37,7 +37,12 @@ _STDERR = 2
 
 
 def run(
-    settings: Settings, read: Read, *, take_over: bool = False, recover: bool = False, lost: Sequence[Path] = ()
+    settings: Settings,
+    read: SettingsLoader,
+    *,
+    take_over: bool = False,
+    recover: bool = False,
+    lost: Sequence[Path] = (),
 ) -> int:
     """Serve until SIGTERM or SIGINT and return the exit code. A second signal stops without waiting for clients.
 
@@ -52,12 +57,14 @@ def run(
 
 
 class _Daemon:
-    def __init__(self, settings: Settings, read: Read, take_over: bool, recover: bool, lost: Sequence[Path]) -> None:
+    def __init__(
+        self, settings: Settings, read: SettingsLoader, take_over: bool, recover: bool, lost: Sequence[Path]
+    ) -> None:
         self._settings, self._read = settings, read
         self._take_over, self._recover = take_over, recover
-        self._notifier = Notifier()
-        self._progress = Starting(self._notifier)
-        self._storage = Opened(settings, on_progress=self._progress.told, lost=lost)
+        self._notifier = SystemdNotifier()
+        self._progress = StartupProgress(self._notifier)
+        self._storage = LocalStorage(settings, on_progress=self._progress.update, lost=lost)
         self._stop = asyncio.Event()
         self._force_stop = asyncio.Event()
         self._reload_requested = asyncio.Event()
@@ -75,7 +82,7 @@ class _Daemon:
             await self._open()
             clean = True
             await self._serve()
-        except OpeningStopped as stopped:
+        except LoadCancelled as stopped:
             log.info("%s", stopped)
         finally:
             await loop.run_in_executor(None, lambda: self._storage.close(clean=clean))
@@ -86,7 +93,7 @@ class _Daemon:
         """Open the logs in a thread. Raise OpeningStopped if a signal arrives before all are open."""
         opening = asyncio.get_running_loop().run_in_executor(None, self._storage.open)
         try:
-            await self._progress.follow(opening)
+            await self._progress.report_until_done(opening)
         finally:
             await opening
 
@@ -103,20 +110,20 @@ class _Daemon:
 
     async def _serve(self) -> None:
         broker: Broker
-        link: TierLink | None
+        link: TiererClient | None
         if self._settings.mode != OWN:
-            broker, link = await assemble_archive(self._storage)
+            broker, link = await assemble_read_only(self._storage)
         else:
             broker, link = await self._assemble_broker()
-        notice = None if self._settings.mode != OWN else adopted(self._settings)
+        notice = None if self._settings.mode != OWN else explain_adopted(self._settings)
         if notice is not None and any(topic.row.adopted for topic in broker.partitions.topics()):
             log.info("%s", notice)
-        monitor = Monitor(broker, link)
-        reloader = Reloading(broker, link, self._read)
-        commands = Verbs(broker, link, self._settings.state_dir).handlers()
-        control = ControlServer(self._settings.control_socket, {**commands, "reload": reloader.verb})
+        monitor = HealthMonitor(broker, link)
+        reloader = ConfigReloader(broker, link, self._read)
+        commands = ControlCommands(broker, link, self._settings.state_dir).handlers()
+        control = ControlServer(self._settings.control_socket, {**commands, "reload": reloader.handle_request})
         http = self._http_server(monitor)
-        stall_detector = Standstill(self._storage.clock)
+        stall_detector = EventLoopStallDetector(self._storage.clock)
         stall_detector.start()
         try:
             address = await broker.start()
@@ -136,19 +143,21 @@ class _Daemon:
             await self._shut_down(broker, link, control, http)
             stall_detector.stop()
 
-    async def _assemble_broker(self) -> tuple[Broker, TierLink | None]:
+    async def _assemble_broker(self) -> tuple[Broker, TiererClient | None]:
         """Build the broker while reporting progress, because scanning a large bucket and starting its logs is slow."""
         progress = self._progress
         assembling = asyncio.ensure_future(
-            assemble(self._storage, take_over=self._take_over, recover=self._recover, begin_phase=progress.goes_on_with)
+            assemble_own_mode(
+                self._storage, take_over=self._take_over, recover=self._recover, begin_phase=progress.begin_phase
+            )
         )
         try:
-            await progress.follow(assembling)
+            await progress.report_until_done(assembling)
         finally:
             done = await assembling
         return done
 
-    def _http_server(self, monitor: Monitor) -> HttpServer | None:
+    def _http_server(self, monitor: HealthMonitor) -> HttpServer | None:
         address = self._settings.http.address
         if address is None:
             return None
@@ -156,7 +165,7 @@ class _Daemon:
             address.host, address.port, health=monitor.health, samples=monitor.samples, refresh=monitor.refresh
         )
 
-    async def _until_stopped(self, broker: Broker, monitor: Monitor, reloader: Reloading) -> None:
+    async def _until_stopped(self, broker: Broker, monitor: HealthMonitor, reloader: ConfigReloader) -> None:
         """Return on a signal, or raise if housekeeping fails. The watchdog is fed from the loop that serves clients."""
         assert broker.housekeeping_task is not None
         interval_s = min(_STATUS_INTERVAL_S, self._notifier.watchdog_interval_s or _STATUS_INTERVAL_S)
@@ -194,10 +203,10 @@ class _Daemon:
         """Restore the ballast file in a thread, because the event loop must not block on disk I/O."""
         if self._ballast is None or self._ballast.done():
             loop, state_dir = asyncio.get_running_loop(), self._settings.state_dir
-            self._ballast = loop.run_in_executor(None, ballast.keep, state_dir)
+            self._ballast = loop.run_in_executor(None, ballast.maintain_ballast, state_dir)
 
     async def _shut_down(
-        self, broker: Broker, link: TierLink | None, control: ControlServer, http: HttpServer | None
+        self, broker: Broker, link: TiererClient | None, control: ControlServer, http: HttpServer | None
     ) -> None:
         """Stop the broker, then the tierer, then the control and HTTP servers. Never wait for the bucket."""
         self._notifier.stopping("stopping")

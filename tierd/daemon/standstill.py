@@ -20,7 +20,7 @@ _THRESHOLD_MS: Final = 5_000
 _FRAMES: Final = 4
 
 
-class Standstill:
+class EventLoopStallDetector:
     """Call `start` and `stop` on the event loop that is monitored."""
 
     def __init__(self, clock: Clock, *, interval_s: float = _INTERVAL_S, threshold_ms: int = _THRESHOLD_MS) -> None:

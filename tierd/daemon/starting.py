@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from tierd.config.topic import MIB
-from tierd.storage.progress import OpeningStopped, Progress
-from tierd.web.notify import Notifier
+from tierd.storage.progress import LoadCancelled, LoadProgress
+from tierd.web.notify import SystemdNotifier
 
 log = logging.getLogger(__name__)
 
@@ -21,24 +21,24 @@ EXTEND_MS = 90_000
 """The extension requested after any progress. It equals TimeoutStartSec of the unit."""
 
 
-class Starting:
+class StartupProgress:
     """Collects progress from the threads that open logs and from later startup phases. The event loop polls it."""
 
-    def __init__(self, notifier: Notifier) -> None:
+    def __init__(self, notifier: SystemdNotifier) -> None:
         self._notifier = notifier
         self._lock = threading.Lock()
-        self._latest: dict[Path, Progress] = {}
+        self._latest: dict[Path, LoadProgress] = {}
         self._stopped = False
         self._describe: Callable[[], str] = self._describe_log_loading
 
-    def goes_on_with(self, text: Callable[[], str]) -> None:
+    def begin_phase(self, text: Callable[[], str]) -> None:
         """Switch to the next phase. *text* describes it, and must return a different string whenever it progresses."""
         self._describe = text
 
-    def told(self, progress: Progress) -> None:
+    def update(self, progress: LoadProgress) -> None:
         """Record the progress of a data directory, from any thread. Raise OpeningStopped after `stop`."""
         if self._stopped:
-            raise OpeningStopped("startup was interrupted while opening logs")
+            raise LoadCancelled("startup was interrupted while opening logs")
         with self._lock:
             self._latest[progress.directory] = progress
 
@@ -65,7 +65,7 @@ class Starting:
             text += f", {segments} segments and {left_bytes / MIB:.0f} MiB left to recover"
         return text
 
-    async def follow(self, phase: "asyncio.Future[Any]") -> None:
+    async def report_until_done(self, phase: "asyncio.Future[Any]") -> None:
         """Report progress and extend the start timeout until *phase* is done."""
         reported, quiet_s, poll_s = "", 0.0, FIRST_POLL_S
         while not phase.done():

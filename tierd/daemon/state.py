@@ -17,7 +17,7 @@ _ARCHIVE = "archive_id"
 _MODE, _KNOWN_DIRECTORIES = "mode", "directory.ids"
 
 
-def holder(registry: Registry, directories: Sequence[LogDirectory]) -> tuple[Uuid, int]:
+def claim_holder(registry: Registry, directories: Sequence[LogDirectory]) -> tuple[Uuid, int]:
     """Return the (directory.id, inode) that identify this instance in claims. They stay those of its first directory.
 
     While that directory is in use, its current inode is returned, so that a copy of it is a different holder.
@@ -43,7 +43,7 @@ def check_mode(registry: Registry, mode: str, state_dir: Path) -> None:
         )
 
 
-def remember_remote(registry: Registry, url: str | None) -> None:
+def record_url(registry: Registry, url: str | None) -> None:
     """Record the URL. `remote_binding` decides when it is binding."""
     if registry.get(_REMOTE) != (url or _NO_REMOTE):
         registry.put(_REMOTE, url or _NO_REMOTE)
@@ -55,7 +55,7 @@ def last_epoch(registry: Registry) -> int | None:
     return None if known is None else int(known)
 
 
-def remember_epoch(registry: Registry, epoch: int) -> None:
+def record_epoch(registry: Registry, epoch: int) -> None:
     """Record the epoch. Call this before clients can change anything."""
     registry.put(_EPOCH, str(epoch))
 
@@ -66,7 +66,7 @@ def archive_id(registry: Registry) -> Uuid | None:
     return None if known is None else Uuid.parse(known)
 
 
-def remember_archive(registry: Registry, bucket_archive_id: Uuid | None) -> None:
+def record_archive_id(registry: Registry, bucket_archive_id: Uuid | None) -> None:
     """Record the archive id, so that the empty mount point of a file bucket is not mistaken for a new bucket."""
     if bucket_archive_id is not None and registry.get(_ARCHIVE) != str(bucket_archive_id):
         registry.put(_ARCHIVE, str(bucket_archive_id))

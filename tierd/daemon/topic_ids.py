@@ -14,12 +14,12 @@ from tierd.base.clock import Clock
 from tierd.base.disk import Disk
 from tierd.base.errors import TierdError
 from tierd.base.ids import TopicPartition, Uuid
-from tierd.config.model import Remote
+from tierd.config.model import RemoteSettings
 from tierd.remote.keys import TopicFileKey
 from tierd.remote.open import Bucket, open_store
 from tierd.remote.topic_ids import read_topic_ids
 from tierd.remote.topics import read_topic
-from tierd.storage.identity import stand_in_id, topic_id_of
+from tierd.storage.identity import placeholder_topic_id, read_topic_id
 from tierd.storage.names import parse_partition_directory
 from tierd.tiering.catalog import Catalog
 
@@ -29,7 +29,7 @@ Source = Callable[[str], Iterable[Uuid]]
 """Returns the ids of the live topics with a name. Raises TierdError or OSError if the source is unavailable."""
 
 
-class TopicIds:
+class TopicIdLookup:
     """The `topic_id_for` callback of `LogDirectory.load`. It caches its results and is thread-safe."""
 
     def __init__(self, sources: Sequence[tuple[str, Source]]) -> None:
@@ -61,7 +61,7 @@ class TopicIds:
         return None
 
 
-def of_neighbours(data_dirs: Iterable[Path]) -> Source:
+def sibling_source(data_dirs: Iterable[Path]) -> Source:
     """Return a source that reads the directories of the topic's other partitions."""
     dirs = tuple(data_dirs)
 
@@ -69,14 +69,14 @@ def of_neighbours(data_dirs: Iterable[Path]) -> Source:
         for directory in (entry for path in dirs for entry in sorted(path.iterdir()) if entry.is_dir()):
             partition = parse_partition_directory(directory.name)
             if partition is not None and partition.topic == topic:
-                topic_id = topic_id_of(directory)
+                topic_id = read_topic_id(directory)
                 if topic_id is not None:
                     yield topic_id
 
     return ids
 
 
-def of_catalog(path: Path) -> Source:
+def catalog_source(path: Path) -> Source:
     """Adopted topics are left to the bucket, because only it knows whether tierd assigned their id."""
 
     def ids(topic: str) -> list[Uuid]:
@@ -89,7 +89,7 @@ def of_catalog(path: Path) -> Source:
     return ids
 
 
-def of_bucket(remote: Remote, disk: Disk, clock: Clock) -> Source:
+def bucket_source(remote: RemoteSettings, disk: Disk, clock: Clock) -> Source:
     """Return a source that reads the bucket's topic files. It blocks for up to the bucket's request timeouts."""
 
     def ids(topic: str) -> list[Uuid]:
@@ -111,7 +111,7 @@ def _live_topic_ids(bucket: Bucket, topic: str) -> Iterator[Uuid]:
     for info in bucket.store.list(f"{bucket.keys.topics_folder}{topic}-"):
         key = bucket.keys.parse(info.key)
         # Version 0.1.0 also wrote topic files for topics without an id.
-        if isinstance(key, TopicFileKey) and key.topic == topic and key.topic_id != stand_in_id(topic):
+        if isinstance(key, TopicFileKey) and key.topic == topic and key.topic_id != placeholder_topic_id(topic):
             file = read_topic(bucket.store, bucket.keys, topic, key.topic_id)
             if file is not None and file.deleted_ms is None:
                 yield key.topic_id

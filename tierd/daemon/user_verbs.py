@@ -4,26 +4,26 @@ import base64
 from collections.abc import Collection, Mapping
 
 from tierd.broker.sasl.scram import Credential, Mechanism
-from tierd.broker.sasl.users import Key, Users
-from tierd.broker.security.audit import Audit
-from tierd.web.control import Handler, Outcome, Progress, Request
+from tierd.broker.sasl.users import CredentialKey, CredentialStore
+from tierd.broker.security.audit import Auditor
+from tierd.web.control import Handler, Progress, Request, Response
 
 
-class UserVerbs:
+class UserCommands:
     """Event loop thread only."""
 
-    def __init__(self, users: Users, audit: Audit | None) -> None:
+    def __init__(self, users: CredentialStore, audit: Auditor | None) -> None:
         self._users = users
         self._audit = audit
 
     def handlers(self) -> dict[str, Handler]:
         return {"users": self._list, "change users": self._change}
 
-    async def _list(self, request: Request, progress: Progress) -> Outcome:
+    async def _list(self, request: Request, progress: Progress) -> Response:
         credentials = sorted((await self._users.all()).items())
-        return Outcome([[user, int(mechanism), stored.iterations] for (user, mechanism), stored in credentials])
+        return Response([[user, int(mechanism), stored.iterations] for (user, mechanism), stored in credentials])
 
-    async def _change(self, request: Request, progress: Progress) -> Outcome:
+    async def _change(self, request: Request, progress: Progress) -> Response:
         updated = {
             (user, Mechanism(mechanism)): Credential(
                 base64.b64decode(salt), iterations, base64.b64decode(stored), base64.b64decode(server)
@@ -34,12 +34,12 @@ class UserVerbs:
         if self._audit is None:
             await self._users.change(updated, removed)
         else:
-            await self._audit.whole(self._change_and_audit(self._audit, updated, removed))
-        return Outcome(None)
+            await self._audit.run_shielded(self._change_and_audit(self._audit, updated, removed))
+        return Response(None)
 
     async def _change_and_audit(
-        self, audit: Audit, updated: Mapping[Key, Credential], removed: Collection[Key]
+        self, audit: Auditor, updated: Mapping[CredentialKey, Credential], removed: Collection[CredentialKey]
     ) -> None:
         await self._users.change(updated, removed)
         for user in sorted({user for user, _ in [*updated, *removed]}):
-            audit.by_hand("alter user", {"user": user})
+            audit.control_command("alter user", {"user": user})

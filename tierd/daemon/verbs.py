@@ -6,29 +6,29 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
-from tierd.base.errors import RemoteUnavailable, Usage
+from tierd.base.errors import RemoteUnavailable, UsageError
 from tierd.broker.broker import Broker
-from tierd.broker.status import status
+from tierd.broker.status import build_status
 from tierd.broker.unarchived import unarchived_partitions
-from tierd.daemon.asking_verbs import AskingVerbs, conditions, fleet
-from tierd.daemon.bucket_verbs import EXITS, BucketVerbs, Silent, unless
+from tierd.daemon.asking_verbs import QueryCommands, bucket_conditions, watch_node_reports
+from tierd.daemon.bucket_verbs import EXIT_CODES, BucketCommands, WaitAborted, abort_on_error
 from tierd.daemon.failures import all_failures, export_failures
-from tierd.daemon.user_verbs import UserVerbs
+from tierd.daemon.user_verbs import UserCommands
 from tierd.remote.failures import printable
 from tierd.storage import ballast
 from tierd.tiering import messages as m
-from tierd.tiering.link import TierLink
-from tierd.tiering.verbs import Outcome, Report, VerbResult, outcome_of, with_failures
+from tierd.tiering.link import TiererClient
+from tierd.tiering.verbs import CommandResult, Outcome, ProgressCallback, outcome_of, with_failures
 from tierd.web.control import Handler, Progress, Request
-from tierd.web.control import Outcome as Answer
+from tierd.web.control import Response as Answer
 
 _GRACE_S = 2.0
 
 
-class Verbs:
+class ControlCommands:
     """Event loop thread only."""
 
-    def __init__(self, broker: Broker, link: TierLink | None, state_dir: Path) -> None:
+    def __init__(self, broker: Broker, link: TiererClient | None, state_dir: Path) -> None:
         self._broker = broker
         self._link = link
         self._state_dir = state_dir
@@ -36,38 +36,47 @@ class Verbs:
     def handlers(self) -> dict[str, Handler]:
         table: dict[str, Handler] = {"status": self._status, "copy": self._copy, "evict": self._evict}
         table |= {"keys": self._keys, "rotate keys": self._rotate}
-        users = UserVerbs(self._broker.parts.users, self._broker.parts.audit)
-        queries = AskingVerbs(self._broker, self._link, self._require_tierer)
-        return {**table, **queries.handlers(), **users.handlers(), **BucketVerbs(self._require_tierer).handlers()}
+        users = UserCommands(self._broker.components.users, self._broker.components.audit)
+        queries = QueryCommands(self._broker, self._link, self._require_tierer)
+        return {**table, **queries.handlers(), **users.handlers(), **BucketCommands(self._require_tierer).handlers()}
 
     async def _status(self, request: Request, progress: Progress) -> Answer:
         document, (failures, failure_problems) = await asyncio.gather(
-            status(self._broker.partitions, self._link), all_failures(self._broker, self._link)
+            build_status(self._broker.partitions, self._link), all_failures(self._broker, self._link)
         )
         assert isinstance(document["problems"], list)
         document["problems"] += [problem.row() for problem in failure_problems]
         document["failures"] = [failure.row() for failure in failures]
-        bucket = await conditions(self._link, archive=self._broker.settings.is_archive)
-        slowed = self._broker.parts.slow_disks.slowed()
+        bucket = await bucket_conditions(self._link, archive=self._broker.settings.is_archive)
+        slowed = self._broker.components.disk_throttle.throttled_dirs()
         warnings = [
             f"{directory.path} is low on space: producers are throttled (tierd.disk.slow.bytes)" for directory in slowed
         ]
-        if self._link is not None and self._link.trouble is not None:
-            warnings.insert(0, self._link.trouble)
+        if self._link is not None and self._link.problem is not None:
+            warnings.insert(0, self._link.problem)
         return Answer(
-            {**document, "trouble": "; ".join(warnings) or None, "bucket": bucket, "fleet": await fleet(self._link)}
+            {
+                **document,
+                "trouble": "; ".join(warnings) or None,
+                "bucket": bucket,
+                "fleet": await watch_node_reports(self._link),
+            }
         )
 
     async def _copy(self, request: Request, progress: Progress) -> Answer:
         link = self._require_tierer()
         if request.get("roll") and self._broker.settings.is_watch:
-            raise Usage("--roll does not apply to watch mode: Kafka rolls segments by segment.ms and segment.bytes")
+            raise UsageError(
+                "--roll does not apply to watch mode: Kafka rolls segments by segment.ms and segment.bytes"
+            )
         if request.get("dry_run"):
             roll = bool(request.get("roll"))
             await self._broker.housekeeping.catch_up()
             if roll:
-                self._broker.housekeeping.tell_active()
-            return _to_response(await _result_or_unavailable(link.call(m.PlanCopy(roll)), lambda: link.heart.silence))
+                self._broker.housekeeping.report_active_segments()
+            return _to_response(
+                await _result_or_unavailable(link.call(m.PlanCopy(roll)), lambda: link.heartbeat.unresponsive_reason)
+            )
         if request.get("roll"):
             await self._broker.housekeeping.roll()
         await self._broker.housekeeping.catch_up()  # include segments that were closed a moment ago
@@ -79,15 +88,15 @@ class Verbs:
         try:
             # The tierer enforces the timeout. This one ends the command if the tierer hangs.
             async with asyncio.timeout(None if timeout_ms is None else timeout_ms / 1000 + _GRACE_S):
-                return _to_response(await _result_or_unavailable(work, lambda: link.heart.silence))
+                return _to_response(await _result_or_unavailable(work, lambda: link.heartbeat.unresponsive_reason))
         except TimeoutError:
-            return _to_response(VerbResult(outcome=Outcome.TIMEOUT, detail="the tierer is not responding"))
+            return _to_response(CommandResult(outcome=Outcome.TIMEOUT, detail="the tierer is not responding"))
 
-    async def _complete_copy(self, copying: Coroutine[Any, Any, VerbResult]) -> VerbResult:
+    async def _complete_copy(self, copying: Coroutine[Any, Any, CommandResult]) -> CommandResult:
         """Add what the broker is responsible for: group and access files, and partitions hidden from the tierer."""
         result = await copying
         if result.outcome in (Outcome.DONE, Outcome.PINNED):
-            errors = [await export.step() for export in self._broker.parts.exports]
+            errors = [await export.step() for export in self._broker.components.exports]
             error = next(filter(None, (*errors, *export_failures(self._broker))), None)
             if error is not None:
                 detail = f"consumer group offsets or ACLs are not in the bucket: {printable(str(error))}"
@@ -100,14 +109,14 @@ class Verbs:
     async def _evict(self, request: Request, progress: Progress) -> Answer:
         link = self._require_tierer()
         if self._broker.settings.is_watch:
-            raise Usage(
+            raise UsageError(
                 "evict does not apply to watch mode: Kafka deletes its segments by retention.ms and retention.bytes"
             )
         if not request.get("dry_run"):
             # Free the ballast if the disk is full, so that the eviction can be recorded.
-            await asyncio.get_running_loop().run_in_executor(None, ballast.keep, self._state_dir)
+            await asyncio.get_running_loop().run_in_executor(None, ballast.maintain_ballast, self._state_dir)
         work = link.run_command(m.Evict(dry=bool(request.get("dry_run"))), _reporter(progress))
-        return _to_response(await _result_or_unavailable(work, lambda: link.trouble))
+        return _to_response(await _result_or_unavailable(work, lambda: link.problem))
 
     async def _keys(self, request: Request, progress: Progress) -> Answer:
         rows = [
@@ -120,13 +129,13 @@ class Verbs:
     async def _rotate(self, request: Request, progress: Progress) -> Answer:
         link = self._require_tierer()
         work = link.run_command(m.RotateKeys(dry=bool(request.get("dry_run"))), _reporter(progress))
-        return _to_response(await _result_or_unavailable(work, lambda: link.heart.silence))
+        return _to_response(await _result_or_unavailable(work, lambda: link.heartbeat.unresponsive_reason))
 
-    def _require_tierer(self) -> TierLink:
+    def _require_tierer(self) -> TiererClient:
         if self._link is None:
-            raise Usage("tierd runs without a bucket; start it with --remote URL")
+            raise UsageError("tierd runs without a bucket; start it with --remote URL")
         if self._broker.settings.is_archive:
-            raise Usage(
+            raise UsageError(
                 "this command does not apply to archive mode, which only reads the bucket and has no local segments"
             )
         if not self._link.ready:
@@ -135,20 +144,20 @@ class Verbs:
 
 
 async def _result_or_unavailable(
-    work: Coroutine[Any, Any, VerbResult], get_error: Callable[[], str | None]
-) -> VerbResult:
+    work: Coroutine[Any, Any, CommandResult], get_error: Callable[[], str | None]
+) -> CommandResult:
     """Return the result of *work*, or an UNAVAILABLE result as soon as *get_error* returns a message."""
     try:
-        return await unless(work, get_error)
-    except Silent as error:
-        return VerbResult(outcome=Outcome.UNAVAILABLE, detail=str(error))
+        return await abort_on_error(work, get_error)
+    except WaitAborted as error:
+        return CommandResult(outcome=Outcome.UNAVAILABLE, detail=str(error))
 
 
-def _reporter(progress: Progress) -> Report:
+def _reporter(progress: Progress) -> ProgressCallback:
     return lambda update: progress(asdict(update) | {"detail": ""})
 
 
-def _to_response(result: VerbResult) -> Answer:
+def _to_response(result: CommandResult) -> Answer:
     left = [
         {
             "topic": row.topic,
@@ -177,4 +186,4 @@ def _to_response(result: VerbResult) -> Answer:
         "bytes": result.bytes,
     }
     failures = [failure.row() for failure in result.failures]
-    return Answer({**totals, "left": left, "planned": planned, "failures": failures}, EXITS[result.outcome])
+    return Answer({**totals, "left": left, "planned": planned, "failures": failures}, EXIT_CODES[result.outcome])

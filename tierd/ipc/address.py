@@ -9,7 +9,7 @@ _MAX_DIRECT_BYTES = 100
 
 
 @contextmanager
-def address_of(path: Path) -> Iterator[str]:
+def socket_address(path: Path) -> Iterator[str]:
     """Yield an address for binding or connecting to *path*. It is valid only inside the `with` block.
 
     A long path is addressed through its directory's descriptor. Raises OSError if the directory does not exist.

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from itertools import count
 from typing import Any, Generic, Self, TypeVar, get_args
 
-from tierd.base.errors import Archived, CorruptFile, DiskFull, RemoteUnavailable, StartRefused, TierdError, Usage
+from tierd.base.errors import Archived, CorruptFile, DiskFull, RemoteUnavailable, StartRefused, TierdError, UsageError
 from tierd.ipc.channel import ChannelClosed
 from tierd.ipc.codec import BadMessage, decode, encode
 
@@ -27,7 +27,9 @@ Progress = TypeVar("Progress")
 Route = tuple[type, Callable[..., Any]]
 """A message class and its handler, as returned by `handled_by`."""
 
-_PRESERVED_ERRORS = {error.__name__: error for error in (RemoteUnavailable, StartRefused, Archived, DiskFull, Usage)}
+_PRESERVED_ERRORS = {
+    error.__name__: error for error in (RemoteUnavailable, StartRefused, Archived, DiskFull, UsageError)
+}
 
 
 class Notification:

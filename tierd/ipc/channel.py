@@ -26,7 +26,7 @@ class ChannelClosed(TierdError):
     """The other process has closed its end, so requests will not be answered."""
 
 
-def pair() -> tuple[socket.socket, socket.socket]:
+def socket_pair() -> tuple[socket.socket, socket.socket]:
     """Return both ends of a new socket pair. They are non-blocking and not inheritable."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     ours.setblocking(False)

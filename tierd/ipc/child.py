@@ -9,17 +9,17 @@ from tierd.base.backoff import Backoff
 from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
 from tierd.ipc.calls import RpcPeer
-from tierd.ipc.channel import Channel, ChannelClosed, pair
+from tierd.ipc.channel import Channel, ChannelClosed, socket_pair
 
 log = logging.getLogger(__name__)
 
 _RESTART_BACKOFF = Backoff(100, 10_000)
 _STABLE_MS = 60_000
 """The backoff is reset once a child has run for this long."""
-STOP_S = 5.0
+STOP_TIMEOUT_S = 5.0
 
 
-class Child:
+class ChildProcess:
     """Runs *command* with `--fd N`, the child's end of a socket pair. The child exits when that socket closes.
 
     Calls through `rpc` raise *unavailable* while no child is running. *on_exit* is called when the socket closes.
@@ -50,7 +50,7 @@ class Child:
 
     async def start(self) -> None:
         """Spawn the child. Raise OSError if that fails."""
-        parent_end, child_end = pair()
+        parent_end, child_end = socket_pair()
         with child_end:
             os.set_inheritable(child_end.fileno(), True)
             self._process = await asyncio.create_subprocess_exec(
@@ -94,7 +94,9 @@ class Child:
         if process is None:
             return
         try:
-            async with asyncio.timeout(STOP_S):  # in Python 3.11, `wait_for` can swallow a simultaneous cancellation
+            async with asyncio.timeout(
+                STOP_TIMEOUT_S
+            ):  # in Python 3.11, `wait_for` can swallow a simultaneous cancellation
                 await process.wait()
         except TimeoutError:
             process.kill()

@@ -1,6 +1,6 @@
 """Entry point of the tierer process. The broker runs it as `python -m tierd.tiering --fd N`."""
 
-from tierd.base.logs import to_stderr
+from tierd.base.logs import configure_logging
 from tierd.ipc.child_main import child_arguments
 from tierd.tiering.modes import assemble_archive_mode, assemble_own_mode, assemble_watch_mode
 from tierd.tiering.process import main
@@ -10,6 +10,6 @@ if __name__ == "__main__":
     parser.add_argument("--archive", action="store_true", help="serve the bucket read-only")
     parser.add_argument("--watch", action="store_true", help="archive the logs of a Kafka broker")
     arguments = parser.parse_args()
-    to_stderr(arguments.log_level)
+    configure_logging(arguments.log_level)
     mode = assemble_watch_mode if arguments.watch else assemble_archive_mode if arguments.archive else assemble_own_mode
     main(arguments.fd, mode)

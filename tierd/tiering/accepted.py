@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable, Iterable
 
 from tierd.base.ids import PartitionId
-from tierd.base.spans import Span, runs
+from tierd.base.spans import Span, merge_spans
 
 
 class AcceptedGaps:
@@ -26,7 +26,7 @@ class AcceptedGaps:
         that the caller can commit other changes in the same transaction."""
         with self._lock:
             old = self._spans.get(str(part), [])
-            new = runs((*old, *spans))
+            new = merge_spans((*old, *spans))
             if new != old or save_with is not None:
                 after = {**self._spans, str(part): new}
                 (save_with or self._save)(json.dumps(after))

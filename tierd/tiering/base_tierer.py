@@ -18,31 +18,31 @@ from tierd.remote.failures import BUCKET_ERRORS, Failure, Operation
 from tierd.remote.open import Bucket
 from tierd.remote.view import RemoteStatus
 from tierd.storage.disk import PosixDisk
-from tierd.storage.setaside import SetAside
-from tierd.tiering.bucket_look import look_at_settings
+from tierd.storage.setaside import Quarantine
+from tierd.tiering.bucket_look import check_bucket_config
 from tierd.tiering.catalog import Catalog
-from tierd.tiering.checking import Check
+from tierd.tiering.checking import ScheduledVerifier
 from tierd.tiering.claim_ownership import BucketClaimOwnership
 from tierd.tiering.clockguard import ClockGuard
-from tierd.tiering.copy_evict import Verbs
-from tierd.tiering.copying import Copying
-from tierd.tiering.dropping import Dropping
-from tierd.tiering.gaps import Gaps
+from tierd.tiering.copy_evict import CopyAndEvictCommands
+from tierd.tiering.copying import UploadScheduler
+from tierd.tiering.dropping import EmergencyDropper
+from tierd.tiering.gaps import GapManager
 from tierd.tiering.integrity_checker import IntegrityChecker
-from tierd.tiering.jobs import Jobs
-from tierd.tiering.losses import Losses
+from tierd.tiering.jobs import PeriodicJobs
+from tierd.tiering.losses import LostSegments
 from tierd.tiering.options import TiererOptions
 from tierd.tiering.ownership import Ownership
-from tierd.tiering.pausing import Pause, Paused, keep_pause
+from tierd.tiering.pausing import Pause, PauseResult, save_pause
 from tierd.tiering.ports import LocalTier
-from tierd.tiering.publish import Publisher
-from tierd.tiering.retention import Retention
-from tierd.tiering.room import Room
-from tierd.tiering.rotation import Rotation
+from tierd.tiering.publish import MetadataPublisher
+from tierd.tiering.retention import RetentionManager
+from tierd.tiering.room import DiskSpaceMonitor
+from tierd.tiering.rotation import KeyRotation
 from tierd.tiering.space_reclaimer import SpaceReclaimer
-from tierd.tiering.state import TierState
-from tierd.tiering.status import sentences, statuses
-from tierd.tiering.sweep import Sweep
+from tierd.tiering.state import TiererContext
+from tierd.tiering.status import partition_statuses, status_notes
+from tierd.tiering.sweep import Sweeper
 
 log = logging.getLogger(__name__)
 
@@ -63,81 +63,83 @@ class BaseTierer:
         disk: Disk | None = None,
         forget: Callable[[Uuid], None] = lambda _: None,
         fatal: Callable[[BaseException], None] | None = None,
-        ownership: Callable[[TierState], Ownership] = BucketClaimOwnership,
+        ownership: Callable[[TiererContext], Ownership] = BucketClaimOwnership,
     ) -> None:
         catalog.use_prefix(bucket.keys)
         self._threads = ThreadPoolExecutor(_THREADS, "bucket")
-        self.state = TierState(
+        self.context = TiererContext(
             options=options,
             clock=clock,
             bucket=bucket,
             catalog=catalog,
             local=local,
             threads=self._threads,
-            guard=ClockGuard(clock, options.clock_limit_ms, server_has_clock=bucket.url.startswith("s3:")),
-            losses=Losses(catalog),
+            clock_guard=ClockGuard(clock, options.clock_limit_ms, server_has_clock=bucket.url.startswith("s3:")),
+            losses=LostSegments(catalog),
             create_ownership=ownership,
-            forget=forget,
+            drop_cached=forget,
         )
-        self._jobs = Jobs(lambda: self.state.stopping, fatal, self.state.failures)
+        self._jobs = PeriodicJobs(lambda: self.context.stopping, fatal, self.context.failures)
         self._disk = disk or PosixDisk()
-        quarantine = SetAside(options.state_dir / SET_ASIDE, self._disk)
-        self.publisher = Publisher(self.state, quarantine, local.tombstone_written)
-        self.copying = Copying(self.state, self.publisher.is_told, self._on_uploaded, self._on_expired_before_upload)
-        self.room = Room(options.disk_evict_bytes, clock, self._disk.free_bytes)
-        self.integrity = IntegrityChecker(self.state, self.copying.wake)
-        self.retention = Retention(self.state, self.publisher, self.integrity, self.room.scarce)
-        self.reclaimer = SpaceReclaimer(self.state, self.retention, self.publisher)
-        self.dropping = Dropping(self.state, self.copying, self.retention, self._disk)
-        self.verbs = Verbs(self.state, self.copying, self.retention, self.publisher)
-        self.rotation = Rotation(self.state)
-        self.gaps = Gaps(self.state, self.copying, self.publisher)
-        self.sweep = Sweep(self.state, self.retention.trouble)
-        self.check = Check(self.state, self._disk, self.look_into)
+        quarantine = Quarantine(options.state_dir / SET_ASIDE, self._disk)
+        self.publisher = MetadataPublisher(self.context, quarantine, local.tombstone_written)
+        self.scheduler = UploadScheduler(
+            self.context, self.publisher.ensure_head_current, self._on_uploaded, self._on_expired_before_upload
+        )
+        self.disk_space = DiskSpaceMonitor(options.disk_evict_bytes, clock, self._disk.free_bytes)
+        self.integrity = IntegrityChecker(self.context, self.scheduler.wake)
+        self.retention = RetentionManager(self.context, self.publisher, self.integrity, self.disk_space.is_low)
+        self.reclaimer = SpaceReclaimer(self.context, self.retention, self.publisher)
+        self.dropper = EmergencyDropper(self.context, self.scheduler, self.retention, self._disk)
+        self.commands = CopyAndEvictCommands(self.context, self.scheduler, self.retention, self.publisher)
+        self.rotation = KeyRotation(self.context)
+        self.gaps = GapManager(self.context, self.scheduler, self.publisher)
+        self.sweeper = Sweeper(self.context, self.retention.blocking_reason)
+        self.verifier = ScheduledVerifier(self.context, self._disk, self.recheck_range)
         self._tasks: set[asyncio.Task[None]] = set()
         self._pause_lock = asyncio.Lock()
-        self.state.failures.add_source(self._retention_failures)
+        self.context.failures.add_source(self._retention_failures)
 
     def schedule(self) -> None:
         """Start the periodic jobs."""
-        options = self.state.options
-        self._jobs.begin(
+        options = self.context.options
+        self._jobs.start(
             (self._verify_ownership, options.owner_interval_ms),
             (self.publisher.tick, options.remote.head_interval_ms),
             (self.retention.tick, options.retention_interval_ms),
             (self.delete_expired, options.delete_interval_ms),
-            (self.retention.room_tick, options.room_look_ms),
-            (self.sweep.tick, options.sweep_look_ms),
-            (self.check.tick, options.verify_look_ms),
-            (self.dropping.tick, options.room_look_ms),
-            (self._check_bucket_config, options.settings_look_ms),
+            (self.retention.tick_if_low_on_space, options.disk_space_poll_ms),
+            (self.sweeper.tick, options.sweep_poll_ms),
+            (self.verifier.tick, options.verify_poll_ms),
+            (self.dropper.tick, options.disk_space_poll_ms),
+            (self._check_bucket_config, options.bucket_config_poll_ms),
         )
 
     def reconfigure(self, options: TiererOptions) -> None:
         """Apply reloaded settings. *options* differ from the current ones only in settings that can change at run
         time."""
-        self.state.options = options
-        self.room.limit_bytes = options.disk_evict_bytes
-        self.dropping.limit_bytes = options.disk_drop_bytes
+        self.context.options = options
+        self.disk_space.limit_bytes = options.disk_evict_bytes
+        self.dropper.limit_bytes = options.disk_drop_bytes
 
     async def _verify_ownership(self) -> None:
         """Detect a takeover even while there is nothing to upload, because the broker accepts writes until it is
         fenced."""
-        await self.state.ownership.verify(self.state.options.owner_interval_ms // 2)
+        await self.context.ownership.verify(self.context.options.owner_interval_ms // 2)
 
     async def delete_expired(self) -> None:
-        await self.retention.deleting.tick()
+        await self.retention.deleter.tick()
         await self.reclaimer.tick()
 
     async def _check_bucket_config(self) -> None:
-        if self.state.held:
-            await look_at_settings(self.state)
+        if self.context.held:
+            await check_bucket_config(self.context)
 
     def _on_uploaded(self, part: PartitionId) -> None:
-        self._spawn(self.retention.after_copy(part))
+        self._spawn(self.retention.after_upload(part))
 
     def _on_expired_before_upload(self, part: PartitionId) -> None:
-        self._spawn(self.retention.look_now(part))
+        self._spawn(self.retention.apply_now(part))
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.ensure_future(work)
@@ -155,34 +157,34 @@ class BaseTierer:
         else:
             task.result()
 
-    def report_damage(self, part: PartitionId, key: str) -> None:
+    def recheck_object(self, part: PartitionId, key: str) -> None:
         """A read failed on the object *key*. Check it now; a consumer's retries wait for the periodic check."""
         if self.integrity.suspect_object(part, key):
-            self._spawn(self.retention.look_now(part))
+            self._spawn(self.retention.apply_now(part))
 
-    def look_into(self, part: PartitionId, start: int, stop: int) -> int:
+    def recheck_range(self, part: PartitionId, start: int, stop: int) -> int:
         """Check the segments of offsets [start, stop), which were reported corrupt, and upload the bad ones again.
 
         Returns the number of segments. The check runs in the background.
         """
         found = self.integrity.suspect_range(part, start, stop)
         if found:
-            self._spawn(self.retention.look_now(part))
+            self._spawn(self.retention.apply_now(part))
         return found
 
     def _retention_failures(self) -> Iterator[Failure]:
-        if self.state.held and (suspended := self.retention.trouble()) is not None:
+        if self.context.held and (suspended := self.retention.blocking_reason()) is not None:
             yield Failure(operation=Operation.RETENTION, error=f"evictions and deletes are suspended: {suspended}")
 
-    async def pause(self, pause: Pause | None, *, dry: bool) -> Paused:
+    async def pause(self, pause: Pause | None, *, dry: bool) -> PauseResult:
         """Suspend all uploads, including those in progress, or resume them if *pause* is None.
 
         With *dry*, only report the effect. Raises DiskFull or OSError.
         """
-        context = self.state
+        context = self.context
         tiered = [part for part, view in context.views.items() if view.settings.remote_storage_enable]
-        waiting = [segment for part in tiered for segment in self.copying.uncopied(part)]
-        size_bytes, in_progress = sum(segment.size_bytes for segment in waiting), self.copying.under_way
+        waiting = [segment for part in tiered for segment in self.scheduler.uncopied(part)]
+        size_bytes, in_progress = sum(segment.size_bytes for segment in waiting), self.scheduler.in_progress
         async with (
             self._pause_lock
         ):  # keeps the pause file and the in-memory state consistent under concurrent requests
@@ -190,34 +192,34 @@ class BaseTierer:
             after = before if before is not None and pause is not None else pause
             if not dry and after != before:
                 path = context.options.state_dir / PAUSED
-                await context.blocking(lambda: keep_pause(path, after, self._disk))
+                await context.blocking(lambda: save_pause(path, after, self._disk))
                 context.paused = after
-                self.copying.wake_all()
-        return Paused(before=before, after=after, segments=len(waiting), bytes=size_bytes, under_way=in_progress)
+                self.scheduler.wake_all()
+        return PauseResult(before=before, after=after, segments=len(waiting), bytes=size_bytes, under_way=in_progress)
 
     async def status(self) -> list[RemoteStatus]:
-        return await statuses(self.state, self.copying, self.retention.trouble())
+        return await partition_statuses(self.context, self.scheduler, self.retention.blocking_reason())
 
     def notes(self) -> list[str]:
         """Return the `tierd status` messages about the bucket, the disks and the upload backlog."""
-        return sentences(self.state, self.copying, self.room, self.check.note())
+        return status_notes(self.context, self.scheduler, self.disk_space, self.verifier.status_note())
 
     async def close(self) -> None:
         """Abandon uploads and close the store and the catalog. Idempotent.
 
         The catalog rows of abandoned uploads record the objects that they have left in the bucket.
         """
-        if self.state.stopping:
+        if self.context.stopping:
             return
-        await self.publisher.last_words()
-        self.state.stopping = True
-        self._jobs.end()
+        await self.publisher.flush_on_shutdown()
+        self.context.stopping = True
+        self._jobs.stop()
         await self._on_stopping()
-        self.state.bucket.store.close()
-        await self.copying.close()
+        self.context.bucket.store.close()
+        await self.scheduler.close()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         self._threads.shutdown(wait=False, cancel_futures=True)
-        self.state.catalog.close()
+        self.context.catalog.close()
 
     async def _on_stopping(self) -> None:
         """A hook that `close` calls after the last metadata writes and before it closes the store."""

@@ -2,14 +2,14 @@
 
 from collections.abc import Iterable, Iterator
 
-from tierd.remote.body import body_of
+from tierd.remote.body import create_chunk_decoder
 from tierd.remote.open import Bucket
 from tierd.storage.header import BatchHeader
-from tierd.storage.producers import Producers
-from tierd.storage.replay import take_in
+from tierd.storage.producers import ProducerStateManager
+from tierd.storage.replay import apply_batch
 from tierd.storage.scan import WINDOW_BYTES, SegmentScan
 from tierd.tiering.segments import RemoteSegment
-from tierd.tiering.verify.content import Pieces
+from tierd.tiering.verify.content import ForwardReader
 from tierd.tiering.verify.look import read_manifest
 from tierd.tiering.verify.segment import LogStream
 
@@ -18,7 +18,7 @@ Batches = Iterable[tuple[int, BatchHeader, bytes | memoryview]]
 control batch or lacks its max timestamp."""
 
 
-def batches_of(scan: SegmentScan) -> Iterator[tuple[int, BatchHeader, bytes | memoryview]]:
+def iter_batches(scan: SegmentScan) -> Iterator[tuple[int, BatchHeader, bytes | memoryview]]:
     """Raise CorruptFile at the first invalid or truncated batch."""
     for position, header in scan:
         with_bytes = header.size_bytes <= WINDOW_BYTES or header.control or header.lacks_max_timestamp
@@ -31,12 +31,12 @@ def remote_batches(bucket: Bucket, segment: RemoteSegment, size_bytes: int | Non
     if not segment.size_bytes:
         return ()
     manifest, _ = read_manifest(bucket, segment.stem)
-    stream = LogStream(bucket, segment.stem, body_of(manifest, bucket.ring, segment.manifest_key))
+    stream = LogStream(bucket, segment.stem, create_chunk_decoder(manifest, bucket.ring, segment.manifest_key))
     size = segment.size_bytes if size_bytes is None else size_bytes
-    return batches_of(SegmentScan(Pieces(stream.pieces()).read, size, segment.base, segment.stem))
+    return iter_batches(SegmentScan(ForwardReader(stream.pieces()).read, size, segment.base, segment.stem))
 
 
-def replayed(producers: Producers, batches: Batches) -> Producers:
+def replay_producers(producers: ProducerStateManager, batches: Batches) -> ProducerStateManager:
     for _, header, batch in batches:
-        take_in(producers, header, batch, 0)
+        apply_batch(producers, header, batch, 0)
     return producers

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING
 from tierd.base.backoff import Backoff
 from tierd.base.clock import SystemClock
 from tierd.base.errors import RemoteUnavailable, TierdError
-from tierd.remote.facts import facts_of, warnings
+from tierd.remote.facts import bucket_warnings, read_bucket_config
 from tierd.remote.open import Bucket
-from tierd.remote.watched import WatchedStore
-from tierd.tiering.state import TierState
+from tierd.remote.watched import MonitoredStore
+from tierd.tiering.state import TiererContext
 
 if TYPE_CHECKING:
     from tierd.remote.probe import Prober
@@ -21,12 +21,12 @@ _STOP_POLL_S = 0.1
 _MAX_BACKOFF_FACTOR = 300
 
 
-async def look_at_bucket(context: TierState) -> None:
+async def report_capabilities(context: TiererContext) -> None:
     """Complete the capability probe and report its results. Retries with backoff until the tierer stops."""
     prober = await context.blocking(lambda: _prober_of(context.bucket))
     delays_s = Backoff(context.options.retry_ms, _MAX_BACKOFF_FACTOR * context.options.retry_ms).delays_s()
     is_complete = await _complete_probe(context, prober)
-    await look_at_settings(context)
+    await check_bucket_config(context)
     while not is_complete:
         for _ in range(max(1, round(next(delays_s) / _STOP_POLL_S))):
             if context.stopping or not context.held:
@@ -35,11 +35,11 @@ async def look_at_bucket(context: TierState) -> None:
         is_complete = await _complete_probe(context, prober)
 
 
-async def probe_bucket(context: TierState) -> bool:
+async def has_conditional_writes(context: TiererContext) -> bool:
     return await context.blocking(lambda: _prober_of(context.bucket).has_conditional_writes())
 
 
-async def require_ranged_reads(context: TierState) -> None:
+async def require_ranged_reads(context: TiererContext) -> None:
     """Call before evicting. Raises RemoteUnavailable unless the server is known to support ranged reads."""
     prober = _own_prober(context.bucket)
     if prober is not None and not prober.result("ranges") and not await context.blocking(prober.has_ranged_reads):
@@ -49,7 +49,7 @@ async def require_ranged_reads(context: TierState) -> None:
         )
 
 
-async def _complete_probe(context: TierState, prober: "Prober") -> bool:
+async def _complete_probe(context: TiererContext, prober: "Prober") -> bool:
     """Publish the results so far in the log and in `status`. False if a check has to be repeated."""
     failures = []
     try:
@@ -59,29 +59,29 @@ async def _complete_probe(context: TierState, prober: "Prober") -> bool:
     table = prober.table()
     notes = (*(f"{name}: no: {consequence}" for name, supported, consequence in table if not supported), *failures)
     for note in notes:
-        if note not in context.notes:
+        if note not in context.probe_warnings:
             log.warning("bucket: %s", note)
     for name, supported, _ in table:
         if supported and not failures:
             log.info("bucket: %s: yes", name)
-    context.notes = notes
+    context.probe_warnings = notes
     return not failures
 
 
-async def look_at_settings(context: TierState) -> None:
+async def check_bucket_config(context: TiererContext) -> None:
     """Read the lifecycle, versioning and lock configuration, which may change at any time, and log new warnings."""
     bucket = context.bucket
     try:
-        config = await context.blocking(lambda: facts_of(bucket.store))
+        config = await context.blocking(lambda: read_bucket_config(bucket.store))
     except TierdError as error:
         log.warning("cannot read the bucket configuration: %s", error)
         return
     if config is not None:
-        found = tuple(warnings(config, bucket.keys.prefix))
+        found = tuple(bucket_warnings(config, bucket.keys.prefix))
         for line in found:
-            if line not in context.set_there:
+            if line not in context.config_warnings:
                 log.warning("bucket: %s", line)
-        context.set_there = found
+        context.config_warnings = found
 
 
 def _own_prober(bucket: Bucket) -> "Prober | None":
@@ -96,5 +96,5 @@ def _prober_of(bucket: Bucket) -> "Prober":
     """Blocks, because it may import boto3."""
     from tierd.remote.probe import Prober
 
-    store = bucket.store.plain if isinstance(bucket.store, WatchedStore) else bucket.store
+    store = bucket.store.plain if isinstance(bucket.store, MonitoredStore) else bucket.store
     return _own_prober(bucket) or Prober(store, bucket.keys.own_folder, SystemClock())

@@ -15,14 +15,14 @@ class PartBuffers:
         self._free: list[memoryview] = []
         self._lock = threading.Lock()
 
-    def take(self) -> memoryview:
+    def acquire(self) -> memoryview:
         """Return a buffer with arbitrary content."""
         with self._lock:
             if self._free:
                 return self._free.pop()
         return memoryview(mmap.mmap(-1, self.part_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS))
 
-    def give(self, *buffers: memoryview) -> None:
+    def release(self, *buffers: memoryview) -> None:
         with self._lock:
             self._free.extend(buffers)
 

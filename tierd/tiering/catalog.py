@@ -19,7 +19,7 @@ from tierd.base.spans import Span, covers
 from tierd.remote.heads import Gap
 from tierd.remote.keys import Keys, ObjectKind, SegmentName
 from tierd.remote.view import RemotePartition
-from tierd.storage.database import meanings, open_database, transaction
+from tierd.storage.database import open_database, transaction, translate_errors
 from tierd.storage.view import SegmentView
 from tierd.tiering import lifecycle
 from tierd.tiering.accepted import AcceptedGaps
@@ -30,7 +30,7 @@ from tierd.tiering.rows import ADOPTED, COLUMNS, SCHEMA, TRANSFORMS, CatalogPart
 from tierd.tiering.segments import RemoteSegment
 
 # Keys of the `meta` table.
-ARCHIVE = "archive_id"
+ARCHIVE_ID = "archive_id"
 HELD_EPOCH = "held_epoch"
 """The epoch of the last claim that was held with this catalog."""
 HEADS_MS = "heads_ms"
@@ -79,7 +79,7 @@ class Catalog:
             yield db
 
     def _rows(self, query: str, values: Sequence[Any] = ()) -> list[tuple[Any, ...]]:
-        with self._lock, meanings(self._path):
+        with self._lock, translate_errors(self._path):
             return self._db.execute(query, values).fetchall()
 
     def get(self, key: str) -> str | None:
@@ -90,7 +90,7 @@ class Catalog:
         with self._commit() as db:
             db.execute("INSERT OR REPLACE INTO meta VALUES (?, ?)", (key, value))
 
-    def facts(self) -> dict[str, str]:
+    def meta_items(self) -> dict[str, str]:
         return {key: value for key, value in self._rows("SELECT key, value FROM meta")}
 
     def _segments(self, where: str, values: Sequence[Any] = ()) -> list[CatalogSegment]:
@@ -185,7 +185,7 @@ class Catalog:
         )
         return {key_id: (segments, size_bytes) for key_id, segments, size_bytes in self._rows(query)}
 
-    def stored(self) -> list[tuple[str, int, int]]:
+    def stored_by_topic(self) -> list[tuple[str, int, int]]:
         """Return (topic, segments, bytes) for each topic that has objects in the bucket."""
         query = (
             "SELECT topic, count(*), sum(coalesce(stored_bytes, size_bytes) + indexes_bytes + manifest_bytes)"  # noqa: S608
@@ -193,15 +193,15 @@ class Catalog:
         )
         return sorted(self._rows(query))
 
-    def under_key(self, key_id: str, limit: int) -> list[CatalogSegment]:
+    def segments_with_key(self, key_id: str, limit: int) -> list[CatalogSegment]:
         return self._segments(f"WHERE key_id = ? {_READABLE}LIMIT ?", (key_id, limit))
 
-    def under_other_keys(self, key_id: str) -> list[CatalogSegment]:
+    def segments_with_other_keys(self, key_id: str) -> list[CatalogSegment]:
         """Return the committed segments that are encrypted with a key other than *key_id*, by partition."""
         where = f"WHERE key_id IS NOT NULL AND key_id <> ? {_READABLE}ORDER BY topic_id, partition, base"
         return self._segments(where, (key_id,))
 
-    def rewrapped(self, segment: CatalogSegment, key_id: str, manifest_bytes: int) -> None:
+    def record_rewrap(self, segment: CatalogSegment, key_id: str, manifest_bytes: int) -> None:
         """Record that key rotation rewrote the segment's manifest, and mark the head dirty."""
         with self._commit() as db:
             query = f"UPDATE segments SET key_id = ?, manifest_bytes = ? {_OF_SEGMENT}"  # noqa: S608
@@ -215,13 +215,13 @@ class Catalog:
             query = f"UPDATE segments SET {column} = ? {_OF_SEGMENT}"  # noqa: S608
             db.execute(query, (etag, *_segment_key(segment)))
 
-    def started(self, segment: CatalogSegment) -> None:
+    def mark_copy_started(self, segment: CatalogSegment) -> None:
         """Call this before the first byte is uploaded."""
-        lifecycle.check(segment.remote.stem, CopyState.COPY_STARTED, segment.state)
+        lifecycle.check_transition(segment.remote.stem, CopyState.COPY_STARTED, segment.state)
         with self._commit() as db:
             _insert(db, replace(segment, state=CopyState.COPY_STARTED))
 
-    def finished(self, *segments: CatalogSegment) -> None:
+    def mark_copy_finished(self, *segments: CatalogSegment) -> None:
         """Insert or update the rows, and advance the remote end offset past them."""
         with self._commit() as db:
             for segment in segments:
@@ -229,7 +229,7 @@ class Catalog:
                 _insert(db, replace(segment, state=CopyState.COPY_FINISHED, due_ms=None))
                 _advance_copied_to(db, segment.remote.part, segment.remote.topic, segment.remote.next_base)
 
-    def deleting(self, *segments: CatalogSegment, due_ms: int | None = None) -> None:
+    def mark_delete_started(self, *segments: CatalogSegment, due_ms: int | None = None) -> None:
         """Insert or update the rows. Their objects are not deleted before *due_ms*, by the bucket's clock."""
         with self._commit() as db:
             for segment in segments:
@@ -237,19 +237,19 @@ class Catalog:
                 _insert(db, replace(segment, state=CopyState.DELETE_STARTED, due_ms=due_ms))
                 _mark_head_dirty(db, segment.remote.part)
 
-    def never_sent(self, segment: CatalogSegment) -> None:
+    def discard_unsent(self, segment: CatalogSegment) -> None:
         """Remove the COPY_STARTED row of an upload that stored nothing."""
         with self._commit() as db:
             db.execute(_DELETE_SEGMENT + "AND state = ?", (*_segment_key(segment.remote), int(CopyState.COPY_STARTED)))
 
-    def deleted(self, *segments: CatalogSegment) -> None:
+    def mark_delete_finished(self, *segments: CatalogSegment) -> None:
         """Remove the rows. All their objects must be confirmed deleted."""
         with self._commit() as db:
             for segment in segments:
                 _check_transition(db, segment, CopyState.DELETE_FINISHED)
                 db.execute(_DELETE_SEGMENT, _segment_key(segment.remote))
 
-    def accept(self, part: PartitionId, spans: Sequence[Span], segments: Sequence[CatalogSegment]) -> None:
+    def accept_gaps(self, part: PartitionId, spans: Sequence[Span], segments: Sequence[CatalogSegment]) -> None:
         """Record *spans* as accepted gaps and remove the rows of *segments* atomically. Their objects are kept."""
 
         def save(text: str) -> None:
@@ -267,7 +267,7 @@ class Catalog:
             query = f"UPDATE segments SET released_ms = ? {_OF} {_READABLE} AND next_base <= ? AND released_ms IS NULL"  # noqa: S608
             return db.execute(query, (now_ms, *_key(part), log_start)).rowcount
 
-    def releases(self) -> list[PartitionId]:
+    def released_partitions(self) -> list[PartitionId]:
         """Return the partitions that have released segments whose deletion has not started."""
         query = "SELECT DISTINCT topic_id, partition FROM segments WHERE released_ms IS NOT NULL " + _READABLE  # noqa: S608
         return [PartitionId(Uuid(raw), number) for raw, number in self._rows(query)]
@@ -283,11 +283,11 @@ class Catalog:
         rows = self._rows(_PARTITIONS + _OF, _key(part))
         return _partition(rows[0]) if rows else None
 
-    def know(self, part: PartitionId, topic: str, delete_delay_ms: int | None = None) -> None:
+    def ensure_partition(self, part: PartitionId, topic: str, delete_delay_ms: int | None = None) -> None:
         """Create the partition's row if necessary. An existing row keeps its offsets."""
-        self.know_all([(part, topic, delete_delay_ms)])
+        self.ensure_partitions([(part, topic, delete_delay_ms)])
 
-    def know_all(self, parts: Iterable[tuple[PartitionId, str, int | None]]) -> None:
+    def ensure_partitions(self, parts: Iterable[tuple[PartitionId, str, int | None]]) -> None:
         """Like `ensure_partition`, in one transaction, because startup may register thousands of partitions."""
         with self._commit() as db:
             db.executemany(
@@ -317,13 +317,13 @@ class Catalog:
 
     def drop_uncopied(self, part: PartitionId, topic: str, gap: Gap) -> None:
         """Atomically record that *gap* will never be uploaded, and advance the remote end offset past it."""
-        text = self.dropped.with_one(part, gap)
+        text = self.dropped.json_with(part, gap)
         with self._commit() as db:
             db.execute("INSERT OR REPLACE INTO meta VALUES (?, ?)", (_DROPPED, text))
             _advance_copied_to(db, part, topic, gap.stop)
-        self.dropped.now(text)
+        self.dropped.load(text)
 
-    def passes(self, part: PartitionId, start: int, stop: int) -> bool:
+    def is_known_gap(self, part: PartitionId, start: int, stop: int) -> bool:
         """Return whether all of [start, stop) is accepted as lost or was dropped, so that readers may skip it."""
         dropped = ((gap.start, gap.stop) for gap in self.dropped.of(part))
         return covers((*self.gaps.spans(part), *dropped), start, stop)
@@ -332,15 +332,15 @@ class Catalog:
         rows = self._rows("SELECT topic_id, partition FROM partitions WHERE head_dirty = 1")
         return [PartitionId(Uuid(raw), number) for raw, number in rows]
 
-    def touch_head(self, part: PartitionId) -> None:
+    def mark_head_dirty(self, part: PartitionId) -> None:
         with self._commit() as db:
             _mark_head_dirty(db, part)
 
-    def touch_heads(self) -> None:
+    def mark_all_heads_dirty(self) -> None:
         with self._commit() as db:
             db.execute("UPDATE partitions SET head_dirty = 1")
 
-    def head_taken(self, part: PartitionId) -> None:
+    def mark_head_clean(self, part: PartitionId) -> None:
         """Call this before reading the rows for a head, so that later changes mark it dirty again."""
         with self._commit() as db:
             db.execute(f"UPDATE partitions SET head_dirty = 0 {_OF}", _key(part))  # noqa: S608
@@ -348,13 +348,13 @@ class Catalog:
     def drop_partition(self, part: PartitionId) -> None:
         self.gaps.drop(part)
         if self.dropped.of(part):
-            text = self.dropped.without(part)
+            text = self.dropped.json_without(part)
             self.put(_DROPPED, text)
-            self.dropped.now(text)
+            self.dropped.load(text)
         with self._commit() as db:
             db.execute(f"DELETE FROM partitions {_OF}", _key(part))  # noqa: S608
 
-    def forget(self, part: PartitionId) -> None:
+    def reset_partition(self, part: PartitionId) -> None:
         """Remove the partition so that it can be reloaded. The rows of unresolved uploads are kept."""
         with self._commit() as db:
             db.execute(f"DELETE FROM segments {_OF} AND state <> {int(CopyState.COPY_STARTED)}", _key(part))  # noqa: S608
@@ -398,7 +398,7 @@ class Catalog:
             db.execute(f"INSERT OR REPLACE {_INTO_TOPICS}, 1)", _topic_row(state))
         return True
 
-    def take_topic(self, state: TopicState) -> None:
+    def load_topic_file(self, state: TopicState) -> None:
         """Store a topic from the bucket unless the registry has supplied it. A tombstone always takes effect."""
         insert = f"INSERT {_INTO_TOPICS}, 0) ON CONFLICT DO "
         with self._commit() as db:
@@ -420,16 +420,16 @@ class Catalog:
     def topics(self, *, dirty: bool = False) -> list[TopicState]:
         return [_topic(row) for row in self._rows(_TOPICS + ("WHERE dirty = 1" if dirty else ""))]
 
-    def is_dirty(self, topic_id: Uuid) -> bool:
+    def is_topic_dirty(self, topic_id: Uuid) -> bool:
         found = self.topic(topic_id)
         return found is not None and found[1]
 
-    def touch_topic(self, topic_id: Uuid) -> bool:
+    def mark_topic_dirty(self, topic_id: Uuid) -> bool:
         """Return False if the topic is unknown."""
         with self._commit() as db:
             return db.execute("UPDATE topics SET dirty = 1 WHERE topic_id = ?", (topic_id.raw,)).rowcount > 0
 
-    def topic_written(self, state: TopicState) -> None:
+    def mark_topic_clean(self, state: TopicState) -> None:
         """Record that *state* was written to the bucket. The topic stays dirty if it has changed meanwhile."""
         with self._commit() as db:
             db.execute(
@@ -453,7 +453,7 @@ def _insert(db: sqlite3.Connection, segment: CatalogSegment) -> None:
 def _check_transition(db: sqlite3.Connection, segment: CatalogSegment, new: CopyState) -> None:
     query = f"SELECT state FROM segments {_OF_SEGMENT}"  # noqa: S608
     for (old,) in db.execute(query, _segment_key(segment.remote)).fetchall():
-        lifecycle.check(segment.remote.stem, CopyState(old), new)
+        lifecycle.check_transition(segment.remote.stem, CopyState(old), new)
 
 
 def _advance_copied_to(db: sqlite3.Connection, part: PartitionId, topic: str, copied_to: int) -> None:

@@ -9,14 +9,14 @@ from collections.abc import Callable
 from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.ids import PartitionId
-from tierd.config.checking import Checking, DayWindow, window_of
+from tierd.config.checking import DayWindow, VerifySchedule, parse_window
 from tierd.config.state_files import VERIFY_BY_CLOCK
-from tierd.tiering.state import TierState
+from tierd.tiering.state import TiererContext
 from tierd.tiering.verify import standing
 from tierd.tiering.verify.local_state import read_local_state
-from tierd.tiering.verify.run import Report, Verify
+from tierd.tiering.verify.run import Verifier, VerifyReport
 from tierd.tiering.verify.spending import Budget
-from tierd.tiering.verify.standing import Standing
+from tierd.tiering.verify.standing import VerifyCheckpoint
 from tierd.tiering.verify.verdicts import Verdict
 
 log = logging.getLogger(__name__)
@@ -25,10 +25,10 @@ _DONE_MS, _FOUND = "verified_ms", "verified_found"
 _THREADS = 1  # verification is not urgent
 
 
-class Check:
+class ScheduledVerifier:
     """Runs on the event loop. The verification runs in a thread and never writes to the bucket."""
 
-    def __init__(self, context: TierState, disk: Disk, suspect: Callable[[PartitionId, int, int], int]) -> None:
+    def __init__(self, context: TiererContext, disk: Disk, suspect: Callable[[PartitionId, int, int], int]) -> None:
         self._context = context
         self._disk = disk
         self._suspect = suspect
@@ -39,7 +39,7 @@ class Check:
         settings, context = self._context.options.remote.verify, self._context
         if settings.window is None or not self._is_due(settings):
             return
-        window = window_of(settings.window)
+        window = parse_window(settings.window)
         if not window.left_ms(context.clock.now_ms()):
             return
         try:
@@ -53,23 +53,23 @@ class Check:
             return
         self._report(report)
 
-    def _is_due(self, settings: Checking) -> bool:
+    def _is_due(self, settings: VerifySchedule) -> bool:
         done_ms = self._context.catalog.get(_DONE_MS)
         return done_ms is None or not 0 <= self._context.clock.now_ms() - int(done_ms) < settings.every_ms
 
-    def _verify(self, settings: Checking, window: DayWindow) -> Report:
+    def _verify(self, settings: VerifySchedule, window: DayWindow) -> VerifyReport:
         context = self._context
-        fresh = Standing(url=context.bucket.url, deep=settings.deep, percent=settings.sample_percent)
-        checkpoint = standing.begin(standing.load(self._file), fresh, anew=False)
+        fresh = VerifyCheckpoint(url=context.bucket.url, deep=settings.deep, percent=settings.sample_percent)
+        checkpoint = standing.starting_checkpoint(standing.load_checkpoint(self._file), fresh, anew=False)
 
         def is_open() -> bool:
             return not context.stopping and window.left_ms(context.clock.now_ms()) > 0
 
-        def save(current: Standing) -> None:
-            standing.keep(self._disk, self._file, current)
+        def save(current: VerifyCheckpoint) -> None:
+            standing.save_checkpoint(self._disk, self._file, current)
 
         budget = Budget(settings.requests, settings.bytes, is_open)
-        return Verify(
+        return Verifier(
             context.bucket,
             context.clock,
             checkpoint,
@@ -80,10 +80,10 @@ class Check:
             local=read_local_state(context.catalog, is_owner=context.node is None),
         ).run()
 
-    def _report(self, report: Report) -> None:
+    def _report(self, report: VerifyReport) -> None:
         corrupt = [
             (PartitionId(partition.topic_id, partition.partition), found)
-            for partition in report.standing.reports
+            for partition in report.checkpoint.reports
             for found in partition.ranges
             if found.verdict is Verdict.FAILURE
         ]
@@ -102,7 +102,7 @@ class Check:
             log.warning("verification: %s", warning)
         if not report.complete:
             return
-        context, checkpoint = self._context, report.standing
+        context, checkpoint = self._context, report.checkpoint
         failures = len(corrupt) + len(report.problems)
         context.catalog.put(_DONE_MS, str(context.clock.now_ms()))
         context.catalog.put(_FOUND, str(failures))
@@ -110,7 +110,7 @@ class Check:
         fields = {"verdict": report.verdict, "partitions": len(checkpoint.reports), **spent}
         log.info("scheduled verification completed", extra=fields)
 
-    def note(self) -> str | None:
+    def status_note(self) -> str | None:
         """Return a line for `tierd status` if the last complete run found problems."""
         found = self._context.catalog.get(_FOUND)
         if found in (None, "0"):

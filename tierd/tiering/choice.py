@@ -23,39 +23,39 @@ class RunStart:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Lineage:
+class OverlapCriteria:
     """What the claims, the head and the listing contribute to the decision for one partition."""
 
     runs: Sequence[RunStart] = ()
     head_epoch: int | None = None
-    named: frozenset[Uuid] = field(default_factory=frozenset)
+    in_head: frozenset[Uuid] = field(default_factory=frozenset)
     faulty: frozenset[Uuid] = field(default_factory=frozenset)
     """Segments with a missing or corrupt object."""
-    named_first: bool = False
+    prefer_head: bool = False
     """Ignore epochs. In watch mode several brokers write, and each drops its pins once the head lists those offsets."""
 
     @classmethod
-    def of(cls, head: Head | None, runs: Sequence[RunStart], faulty: Iterable[Uuid]) -> "Lineage":
+    def of(cls, head: Head | None, runs: Sequence[RunStart], faulty: Iterable[Uuid]) -> "OverlapCriteria":
         if head is None:
             return cls(runs=runs, faulty=frozenset(faulty))
         listed_ids = frozenset(entry.segment_id for entry in head.entries)
         return cls(
             runs=runs,
             head_epoch=head.epoch,
-            named=listed_ids,
+            in_head=listed_ids,
             faulty=frozenset(faulty),
-            named_first=head.node is not None,
+            prefer_head=head.node is not None,
         )
 
 
 @dataclass(frozen=True, slots=True)
-class Choice:
-    counting: tuple[CatalogSegment, ...]
+class OverlapResolution:
+    authoritative: tuple[CatalogSegment, ...]
     """Ascending, without overlap."""
-    lost: tuple[CatalogSegment, ...]
+    superseded: tuple[CatalogSegment, ...]
 
 
-def choose(segments: Iterable[CatalogSegment], lineage: Lineage) -> Choice:
+def resolve_overlaps(segments: Iterable[CatalogSegment], lineage: OverlapCriteria) -> OverlapResolution:
     winners: list[CatalogSegment] = []  # ascending, without overlap
     superseded: list[CatalogSegment] = []
     for segment in sorted(segments, key=lambda candidate: _rank(candidate, lineage)):
@@ -63,7 +63,7 @@ def choose(segments: Iterable[CatalogSegment], lineage: Lineage) -> Choice:
             insort(winners, segment, key=_base)
         else:
             superseded.append(segment)
-    return Choice(tuple(winners), tuple(sorted(superseded, key=_base)))
+    return OverlapResolution(tuple(winners), tuple(sorted(superseded, key=_base)))
 
 
 def _fits_between(winners: list[CatalogSegment], segment: CatalogSegment) -> bool:
@@ -71,12 +71,12 @@ def _fits_between(winners: list[CatalogSegment], segment: CatalogSegment) -> boo
     return not any(_overlap(segment, neighbour) for neighbour in winners[max(0, index - 1) : index + 1])
 
 
-def _rank(segment: CatalogSegment, lineage: Lineage) -> tuple[int, bool, bool, Uuid]:
+def _rank(segment: CatalogSegment, lineage: OverlapCriteria) -> tuple[int, bool, bool, Uuid]:
     segment_id = segment.remote.segment_id
     return (
-        0 if lineage.named_first else -_last_epoch(segment),
+        0 if lineage.prefer_head else -_last_epoch(segment),
         segment_id in lineage.faulty,
-        segment_id not in lineage.named,
+        segment_id not in lineage.in_head,
         segment_id,
     )
 
@@ -93,13 +93,13 @@ def _overlap(first: CatalogSegment, second: CatalogSegment) -> bool:
     return first.remote.base < second.remote.next_base and second.remote.base < first.remote.next_base
 
 
-def _is_in_current_history(segment: CatalogSegment, lineage: Lineage) -> bool:
+def _is_in_current_history(segment: CatalogSegment, lineage: OverlapCriteria) -> bool:
     """Return False if a later run reused the segment's offsets, or if an earlier owner wrote it and the head omits
     it."""
     remote = segment.remote
     for run in lineage.runs:
         if remote.epochs and _last_epoch(segment) < run.epoch and remote.next_base > run.first_append:
             return False
-    if lineage.head_epoch is None or segment.owner_epoch is None or remote.segment_id in lineage.named:
+    if lineage.head_epoch is None or segment.owner_epoch is None or remote.segment_id in lineage.in_head:
         return True
     return segment.owner_epoch >= lineage.head_epoch

@@ -12,7 +12,7 @@ from tierd.remote.heads import Head
 from tierd.remote.view import Claim, ClaimState
 from tierd.storage.view import PartitionView
 from tierd.tiering.ownership import COMMIT_WITHIN_MS, Ownership
-from tierd.tiering.state import TierState
+from tierd.tiering.state import TiererContext
 
 log = logging.getLogger(__name__)
 
@@ -21,7 +21,7 @@ log = logging.getLogger(__name__)
 class BucketClaimOwnership(Ownership):
     """Checks ownership with one LIST request for newer claims. Once fenced, it stays fenced for all partitions."""
 
-    context: TierState
+    context: TiererContext
     verified_ms: int | None = None
     """Monotonic start time of the last successful check."""
 
@@ -67,5 +67,5 @@ class BucketClaimOwnership(Ownership):
     def _require_newest_claim(self, max_age_ms: int) -> None:
         started_ms, bucket = self.context.clock.monotonic_ms(), self.context.bucket
         if self.verified_ms is None or started_ms - self.verified_ms >= max_age_ms:
-            owner.require_newest(bucket.store, bucket.keys, self.context.claim.epoch)
+            owner.check_not_fenced(bucket.store, bucket.keys, self.context.claim.epoch)
             self.verified_ms = started_ms

@@ -25,19 +25,19 @@ from tierd.remote.errors import (
 from tierd.remote.failures import BUCKET_ERRORS, is_permanent, printable
 from tierd.remote.view import Claim, ClaimState
 from tierd.tiering.catalog import HELD_EPOCH
-from tierd.tiering.opening import ArchiveMissing, Survey, Surveyed
+from tierd.tiering.opening import ArchiveMissing, BucketReconciler, Reconciliation
 from tierd.tiering.options import OpenRequest
 from tierd.tiering.runs import (
     Run,
-    claim_of,
+    build_claim,
+    find_claim_conflict,
+    load_run,
     new_run,
-    note_run,
-    noted_run,
+    partitions_with_unknown_end,
     pending_detail,
     remember_unclaimed,
-    unvouched,
-    vouched,
-    why_lost,
+    resolve_waiting_partitions,
+    save_run,
 )
 
 log = logging.getLogger(__name__)
@@ -52,24 +52,24 @@ _NO_EVIDENCE_OF_OWNER = (*BUCKET_ERRORS, EpochTaken, ArchiveMissing, Conditional
 
 
 @dataclass(frozen=True, slots=True)
-class Taken:
+class ClaimResult:
     claim: Claim
     run: Run
-    surveyed: Surveyed | None
+    reconciliation: Reconciliation | None
 
 
-class Claiming:
+class ClaimAcquirer:
     """`acquire` returns the initial result. If that is pending, *on_settled* receives the final one later."""
 
     def __init__(
         self,
-        survey: Survey,
+        survey: BucketReconciler,
         request: OpenRequest,
         *,
         silence_ms: int,
         retry_ms: int,
         blocking: Callable[[Callable[[], object]], Awaitable[object]],
-        on_settled: Callable[[Taken], None],
+        on_settled: Callable[[ClaimResult], None],
         on_error: Callable[[TierdError, int | None], None] = lambda error, epoch: None,
     ) -> None:
         """*on_error* receives each error. If a full bucket is all that prevents the claim, it also receives the epoch
@@ -88,7 +88,7 @@ class Claiming:
         self._background: asyncio.Task[None] | None = None
         self._tasks: set[asyncio.Task[Any]] = set()
 
-    async def begin(self) -> Taken:
+    async def acquire(self) -> ClaimResult:
         """Claim the bucket, or return a pending claim if it has not responded for *silence_ms*. Raises StartRefused.
 
         A takeover or recovery cannot proceed without reading the bucket, so it raises RemoteUnavailable instead.
@@ -102,10 +102,10 @@ class Claiming:
             if not await self._wait_for(reconciling):
                 if self._request.recover or self._request.lost_host:
                     await self._fail_takeover(reconciling)
-                run = new_run(catalog, self._request, (), waiting=unvouched(catalog, self._request))
+                run = new_run(catalog, self._request, (), waiting=partitions_with_unknown_end(catalog, self._request))
                 return self._return_pending(run, self._spawn(self._retry_until_decided(run, reconciling)))
             reconciliation = reconciling.result()
-            run = new_run(catalog, self._request, reconciliation.claims, outside=reconciliation.outside)
+            run = new_run(catalog, self._request, reconciliation.claims, outside=reconciliation.diverged)
             put_task = self._spawn(self._put(run, reconciliation))
             if not await self._wait_for(put_task):
                 put_task.cancel()
@@ -120,41 +120,41 @@ class Claiming:
             f"cannot claim {self._reconciler.bucket.url}: other tierd instances keep claiming it; stop them"
         )
 
-    async def _resume(self, claimed: Claim) -> Taken:
+    async def _resume(self, claimed: Claim) -> ClaimResult:
         """Resume after the tierer process was restarted within one run, with the same epoch and first appends."""
-        run = noted_run(self._reconciler.catalog, self._request.identity.incarnation)
+        run = load_run(self._reconciler.catalog, self._request.identity.incarnation)
         if run is None:
             held = claimed.state is ClaimState.HELD
             run = replace(new_run(self._reconciler.catalog, self._request, ()), epoch=claimed.epoch, held=held)
-            note_run(self._reconciler.catalog, run)
+            save_run(self._reconciler.catalog, run)
         if claimed.state is ClaimState.LOST:
-            return Taken(claimed, run, None)
+            return ClaimResult(claimed, run, None)
         deciding = self._spawn(self._retry_until_decided(run, self._start_reconciling()))
         return deciding.result() if await self._wait_for(deciding) else self._return_pending(run, deciding)
 
-    def _start_reconciling(self) -> "asyncio.Task[Surveyed]":
+    def _start_reconciling(self) -> "asyncio.Task[Reconciliation]":
         return self._spawn(self._retry(lambda: self._reconciler.run(self._request), _TRANSIENT))
 
-    async def _fail_takeover(self, reconciling: "asyncio.Future[Surveyed]") -> None:
+    async def _fail_takeover(self, reconciling: "asyncio.Future[Reconciliation]") -> None:
         reconciling.cancel()
         await asyncio.gather(reconciling, return_exceptions=True)
         cause = "" if self._error is None else f": {printable(str(self._error))}"
         raise RemoteUnavailable(f"cannot take over {self._reconciler.bucket.url}: the bucket is unreachable{cause}")
 
-    def _record_held(self, run: Run, reconciliation: Surveyed) -> Taken:
+    def _record_held(self, run: Run, reconciliation: Reconciliation) -> ClaimResult:
         held = replace(run, held=True)
-        note_run(self._reconciler.catalog, held)
-        self._reconciler.catalog.touch_heads()
-        return Taken(Claim(state=ClaimState.HELD, epoch=run.epoch), held, reconciliation)
+        save_run(self._reconciler.catalog, held)
+        self._reconciler.catalog.mark_all_heads_dirty()
+        return ClaimResult(Claim(state=ClaimState.HELD, epoch=run.epoch), held, reconciliation)
 
-    def _return_pending(self, run: Run, deciding: "asyncio.Future[Taken]") -> Taken:
+    def _return_pending(self, run: Run, deciding: "asyncio.Future[ClaimResult]") -> ClaimResult:
         self._background = asyncio.ensure_future(self._finish(run, deciding))
         self._background.add_done_callback(_raise_unexpected)
         url = self._reconciler.bucket.url
         detail = f"{url} has not responded yet" if self._error is None else pending_detail(url, self._error)
-        return Taken(Claim(state=ClaimState.PENDING, epoch=run.epoch, detail=detail), run, None)
+        return ClaimResult(Claim(state=ClaimState.PENDING, epoch=run.epoch, detail=detail), run, None)
 
-    async def _finish(self, run: Run, deciding: "asyncio.Future[Taken]") -> None:
+    async def _finish(self, run: Run, deciding: "asyncio.Future[ClaimResult]") -> None:
         """Report the decided claim. Starts over if the disk is too full to record it."""
         while True:
             try:
@@ -166,7 +166,7 @@ class Claiming:
             await asyncio.sleep(self._retry_ms / 1000)
             deciding = self._spawn(self._retry_until_decided(run, self._start_reconciling()))
 
-    async def _retry_until_decided(self, run: Run, reconciling: "asyncio.Future[Surveyed]") -> Taken:
+    async def _retry_until_decided(self, run: Run, reconciling: "asyncio.Future[Reconciliation]") -> ClaimResult:
         """Retry until the claim is held, with this run's epoch and first appends, or lost."""
         backoff = self._backoff()
         while True:
@@ -179,36 +179,38 @@ class Claiming:
             await asyncio.sleep(next(backoff))
             reconciling = self._start_reconciling()
 
-    async def _decide(self, run: Run, reconciliation: Surveyed) -> Taken:
+    async def _decide(self, run: Run, reconciliation: Reconciliation) -> ClaimResult:
         if run.waiting:
-            run = vouched(run, self._reconciler.catalog, self._request)
-        lost = why_lost(run, reconciliation, self._reconciler.catalog, self._request)
+            run = resolve_waiting_partitions(run, self._reconciler.catalog, self._request)
+        lost = find_claim_conflict(run, reconciliation, self._reconciler.catalog, self._request)
         if lost is not None:
             return _lost(run, lost)
         await self._put(run, reconciliation)
         return self._record_held(run, reconciliation)
 
-    async def _put(self, run: Run, reconciliation: Surveyed) -> None:
+    async def _put(self, run: Run, reconciliation: Reconciliation) -> None:
         """Write the claim unless it exists. Raise EpochTaken if another claim has appeared since the reconciliation."""
         bucket, newest = self._reconciler.bucket, reconciliation.newest
         if newest is not None and (newest.epoch, newest.incarnation) == (run.epoch, run.incarnation):
             return
-        claim = claim_of(run, self._request, self._reconciler.clock.now_ms())
+        claim = build_claim(run, self._request, self._reconciler.clock.now_ms())
 
         def put() -> None:
             if self._error is not None:  # the reconciliation may be outdated by now
-                later = owner.claimed_epochs(bucket.store, bucket.keys, after=None if newest is None else newest.epoch)
+                later = owner.list_claimed_epochs(
+                    bucket.store, bucket.keys, after=None if newest is None else newest.epoch
+                )
                 if others := [epoch for epoch in later if epoch != run.epoch]:
                     raise EpochTaken(others[-1], "claimed while this run was waiting")
             owner.put_claim(bucket.store, bucket.keys, claim)
 
         await self._retry(put, (*_TRANSIENT, RequestRefused), self._previous_epoch(reconciliation))
-        self._reconciler.pulse.beat()
+        self._reconciler.timer.reset()
 
-    def _previous_epoch(self, reconciliation: Surveyed) -> int | None:
+    def _previous_epoch(self, reconciliation: Reconciliation) -> int | None:
         """The epoch of the newest claim, if it is this catalog's and the local state is as recent as the bucket's."""
         newest = reconciliation.newest
-        if newest is None or reconciliation.newer or reconciliation.outside:
+        if newest is None or reconciliation.newer_topics or reconciliation.diverged:
             return None
         ours = not owner.is_foreign(newest, self._request.identity.holder)
         return newest.epoch if ours and self._reconciler.catalog.get(HELD_EPOCH) == str(newest.epoch) else None
@@ -244,7 +246,7 @@ class Claiming:
         """True when *work* is done; False when the bucket has been unresponsive or failing for too long."""
         while not work.done():
             await asyncio.wait({work}, timeout=_POLL_S)
-            if not work.done() and (self._blocked or self._reconciler.pulse.silent_ms > self._silence_ms):
+            if not work.done() and (self._blocked or self._reconciler.timer.elapsed_ms > self._silence_ms):
                 return False
         return True
 
@@ -261,8 +263,8 @@ class Claiming:
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-def _lost(run: Run, detail: str) -> Taken:
-    return Taken(Claim(state=ClaimState.LOST, epoch=run.epoch, detail=detail), run, None)
+def _lost(run: Run, detail: str) -> ClaimResult:
+    return ClaimResult(Claim(state=ClaimState.LOST, epoch=run.epoch, detail=detail), run, None)
 
 
 def _raise_unexpected(task: "asyncio.Task[None]") -> None:

@@ -13,7 +13,7 @@ class ClockGuard:
         self._server_has_clock = server_has_clock
         self._offset_ms = clock.now_ms() - clock.monotonic_ms()
 
-    def trouble(self, server_ms: int | None) -> str | None:
+    def blocking_reason(self, server_ms: int | None) -> str | None:
         """Return why evictions and deletes must wait, or None. *server_ms* is the bucket's current time."""
         now_ms = self._clock.now_ms()
         stepped_ms = now_ms - self._clock.monotonic_ms() - self._offset_ms

@@ -25,7 +25,7 @@ from tierd.remote.extras import SegmentExtras, to_metadata
 from tierd.remote.indexes import join_indexes
 from tierd.remote.keyring import NO_KEYS, KeyRing
 from tierd.remote.keys import Keys, SegmentName
-from tierd.remote.manifest import Encryption, Manifest, encode_manifest
+from tierd.remote.manifest import Manifest, ManifestEncryption, encode_manifest
 from tierd.remote.store import ObjectStore
 from tierd.remote.transform import Transform
 from tierd.storage import names
@@ -36,20 +36,20 @@ from tierd.tiering import sidecars
 from tierd.tiering.buffers import PartBuffers
 from tierd.tiering.catalog import Catalog
 from tierd.tiering.lifecycle import CopyState
-from tierd.tiering.log_upload import LogReading, send_log
-from tierd.tiering.object_upload import ObjectUpload, compare, refused_at_once
+from tierd.tiering.log_upload import ValidatingLogReader, send_log
+from tierd.tiering.object_upload import ObjectUpload, check_response, is_definite_refusal
 from tierd.tiering.rows import NO_LAYOUT, CatalogSegment
 from tierd.tiering.segments import RemoteSegment
-from tierd.tiering.storing import Storing, is_worth_compressing
-from tierd.tiering.walk import SegmentWalker
+from tierd.tiering.storing import StorageEncoding, is_worth_compressing
+from tierd.tiering.walk import BatchValidator
 
 
-class Abandoned(TierdError):
+class UploadCancelled(TierdError):
     """The tierer is shutting down, was paused or has lost its claim."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Ownership:
+class WriterIdentity:
     """Identifies the uploading run in the objects' user metadata. It is only a hint."""
 
     epoch: int
@@ -57,7 +57,7 @@ class Ownership:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class CopierParts:
+class UploadResources:
     store: ObjectStore
     keys: Keys
     catalog: Catalog
@@ -77,7 +77,7 @@ class CopierParts:
     """If it has an active key, every segment is encrypted."""
 
 
-class Copier:
+class SegmentUploader:
     """One attempt to upload one segment. Call `run` once.
 
     *stopping* is polled between parts. *require_owned* is called just before the commit and raises to prevent it.
@@ -85,8 +85,8 @@ class Copier:
 
     def __init__(
         self,
-        resources: CopierParts,
-        owner: Ownership,
+        resources: UploadResources,
+        owner: WriterIdentity,
         view: PartitionView,
         segment: SegmentView,
         *,
@@ -121,15 +121,15 @@ class Copier:
         row = self._initial_row()
         if self._segment.size_bytes == 0:
             done = replace(row, state=CopyState.COPY_FINISHED)
-            self._resources.catalog.finished(done)
+            self._resources.catalog.mark_copy_finished(done)
             return done
-        self._resources.catalog.started(row)
+        self._resources.catalog.mark_copy_started(row)
         try:
             ready, manifest = self._upload(row)
             self._require_owned()
         except (TierdError, OSError):
             if self._stored_nothing:
-                self._resources.catalog.never_sent(row)
+                self._resources.catalog.discard_unsent(row)
             else:
                 self._schedule_cleanup(row)
             raise
@@ -162,7 +162,7 @@ class Copier:
     def _schedule_cleanup(self, row: CatalogSegment) -> None:
         """Schedule the uncommitted objects for deletion, at a time when no request for them can still take effect."""
         due_ms = self._now_ms() + self._resources.settle_ms
-        self._resources.catalog.deleting(row, due_ms=due_ms)
+        self._resources.catalog.mark_delete_started(row, due_ms=due_ms)
 
     def _now_ms(self) -> int:
         server_ms = self._resources.store.now_ms()
@@ -170,33 +170,35 @@ class Copier:
 
     def _check_cancelled(self) -> None:
         if self._stopping():
-            raise Abandoned(f"upload of {self._path} was cancelled")
+            raise UploadCancelled(f"upload of {self._path} was cancelled")
         if self._resources.clock.monotonic_ms() - self._started_ms > self._resources.abandon_ms:
             raise RemoteUnavailable(f"upload of {self._path} timed out after {self._resources.abandon_ms} ms")
 
     # --- the objects -------------------------------------------------------------------------------------------------
     def _upload(self, row: CatalogSegment) -> tuple[CatalogSegment, bytes]:
         """Upload `.indexes` while the last parts of `.log` are in flight. Return the completed row and its manifest."""
-        validator = SegmentWalker(self._segment.base, self._segment.next_base, str(self._path))
+        validator = BatchValidator(self._segment.base, self._segment.next_base, str(self._path))
         upload = self._create_log_upload()
         try:
             encoding = self._choose_encoding()
             with _open_log(self._path, self._segment.size_bytes) as fd:
-                chunks = send_log(fd, LogReading(self._path, row.remote.size_bytes, validator), upload, encoding)
+                chunks = send_log(
+                    fd, ValidatingLogReader(self._path, row.remote.size_bytes, validator), upload, encoding
+                )
                 largest_offset = _largest_timestamp_offset(validator, fd, str(self._path))
             row = _as_stored(row, upload, encoding)
             ready = self._send_indexes(row, validator, encoding, largest_offset)
             log_info = upload.finish()
         except (TierdError, OSError) as error:
             upload.abort()
-            self._stored_nothing = refused_at_once(error) and not self._indexes_sent and upload.nothing_there
+            self._stored_nothing = is_definite_refusal(error) and not self._indexes_sent and upload.stored_nothing
             raise
         ready = replace(
             ready, remote=replace(ready.remote, log_etag=log_info.etag or self._fetch_etag(ready.remote.log_key))
         )
         self._check_cancelled()
         manifest = encode_manifest(
-            manifest_of(
+            build_manifest(
                 ready.remote,
                 chunks,
                 node_id=self._resources.node_id,
@@ -207,10 +209,10 @@ class Copier:
         )
         return replace(ready, manifest_bytes=len(manifest)), manifest
 
-    def _choose_encoding(self) -> Storing:
+    def _choose_encoding(self) -> StorageEncoding:
         compress = self._resources.compress and is_worth_compressing(self._view.directory, self._segment)
         secret, encryption = self._resources.ring.new_secret() or (None, None)
-        return Storing(Transform(compress, secret), encryption, self._resources.chunk_bytes)
+        return StorageEncoding(Transform(compress, secret), encryption, self._resources.chunk_bytes)
 
     def _create_log_upload(self) -> ObjectUpload:
         resources = self._resources
@@ -219,15 +221,15 @@ class Copier:
             uploads=resources.uploads,
             buffers=resources.buffers,
             key=self._stem + ".log",
-            hints=to_metadata(SegmentExtras(epoch=self._owner.epoch, incarnation=self._owner.incarnation)),
-            check_going=self._check_cancelled,
+            metadata=to_metadata(SegmentExtras(epoch=self._owner.epoch, incarnation=self._owner.incarnation)),
+            check_cancelled=self._check_cancelled,
             on_bytes=self._on_bytes,
         )
 
     def _send_indexes(
-        self, row: CatalogSegment, validator: SegmentWalker, encoding: Storing, largest_offset: int | None
+        self, row: CatalogSegment, validator: BatchValidator, encoding: StorageEncoding, largest_offset: int | None
     ) -> CatalogSegment:
-        indexes = sidecars.load(self._view, self._segment, validator)
+        indexes = sidecars.load_indexes(self._view, self._segment, validator)
         body, layout = join_indexes(indexes.files, encoding.transform.store_index)
         crc = crc32c(body)
         remote = replace(
@@ -242,10 +244,10 @@ class Copier:
         ready = replace(row, remote=remote, records=validator.records)
         self._check_cancelled()
         stored = self._resources.store.put(
-            remote.indexes_key, body, crc32c=crc, metadata=metadata_of(ready, self._owner)
+            remote.indexes_key, body, crc32c=crc, metadata=build_object_metadata(ready, self._owner)
         )
         self._indexes_sent = True
-        compare(stored, len(body), crc)
+        check_response(stored, len(body), crc)
         return replace(ready, remote=replace(remote, indexes_etag=stored.etag or self._fetch_etag(remote.indexes_key)))
 
     def _fetch_etag(self, key: str) -> str | None:
@@ -258,17 +260,17 @@ class Copier:
         store, key = self._resources.store, row.remote.manifest_key
         crc = crc32c(manifest)
         try:
-            store.put(key, manifest, crc32c=crc, metadata=metadata_of(row, self._owner), if_none_match=True)
+            store.put(key, manifest, crc32c=crc, metadata=build_object_metadata(row, self._owner), if_none_match=True)
         except PreconditionFailed:
             if store.get(key) != manifest:  # not our own retry; with a random id, this is no accident
                 self._schedule_cleanup(row)
                 raise
         done = replace(row, state=CopyState.COPY_FINISHED)
-        self._resources.catalog.finished(done)
+        self._resources.catalog.mark_copy_finished(done)
         return done
 
 
-def _as_stored(row: CatalogSegment, log: ObjectUpload, encoding: Storing) -> CatalogSegment:
+def _as_stored(row: CatalogSegment, log: ObjectUpload, encoding: StorageEncoding) -> CatalogSegment:
     """Return *row* with the size, checksum and key id of the `.log` object."""
     stored_bytes = None if encoding.transform.nothing else log.size_bytes
     key_id = None if encoding.encryption is None else encoding.encryption.key_id
@@ -288,11 +290,11 @@ def _open_log(path: Path, size_bytes: int) -> Iterator[int]:
         os.close(fd)
 
 
-def _largest_ms(validator: SegmentWalker) -> int | None:
+def _largest_ms(validator: BatchValidator) -> int | None:
     return None if validator.largest_ms is None or validator.largest_ms < 0 else validator.largest_ms
 
 
-def _largest_timestamp_offset(validator: SegmentWalker, fd: int, where: str) -> int | None:
+def _largest_timestamp_offset(validator: BatchValidator, fd: int, where: str) -> int | None:
     """Return the offset of the first record with the largest timestamp, or None if its batch cannot be decoded."""
     largest_ms = _largest_ms(validator)
     if largest_ms is None:
@@ -307,7 +309,7 @@ def _largest_timestamp_offset(validator: SegmentWalker, fd: int, where: str) -> 
         return None
 
 
-def metadata_of(row: CatalogSegment, owner: Ownership) -> Mapping[str, str]:
+def build_object_metadata(row: CatalogSegment, owner: WriterIdentity) -> Mapping[str, str]:
     """Return the user metadata of the segment's `.indexes` and manifest objects."""
     extras = SegmentExtras(
         log_crc=row.remote.log_crc,
@@ -321,14 +323,14 @@ def metadata_of(row: CatalogSegment, owner: Ownership) -> Mapping[str, str]:
     return to_metadata(extras)
 
 
-def manifest_of(
+def build_manifest(
     remote: RemoteSegment,
     chunks: ChunkIndex,
     *,
     node_id: int,
     written_ms: int,
     compressed: bool = False,
-    encryption: Encryption | None = None,
+    encryption: ManifestEncryption | None = None,
 ) -> Manifest:
     return Manifest(
         topic=remote.topic,

@@ -8,21 +8,21 @@ from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId
 from tierd.remote.failures import BUCKET_ERRORS, is_permanent, printable
 from tierd.remote.view import Waiting, WaitReason
-from tierd.remote.watched import WatchedStore
+from tierd.remote.watched import MonitoredStore
 from tierd.storage.view import PartitionView, SegmentView
-from tierd.tiering.copying import Copying
-from tierd.tiering.publish import Publisher
-from tierd.tiering.retention import Retention
-from tierd.tiering.state import TierState
+from tierd.tiering.copying import UploadScheduler
+from tierd.tiering.publish import MetadataPublisher
+from tierd.tiering.retention import RetentionManager
+from tierd.tiering.state import TiererContext
 from tierd.tiering.verbs import (
+    CommandProgress,
+    CommandResult,
     Outcome,
     PlannedRow,
-    Report,
-    VerbProgress,
-    VerbResult,
-    VerbRow,
+    ProgressCallback,
+    UnfinishedPartition,
     outcome_of,
-    unclaimed,
+    result_if_unclaimed,
     with_failures,
 )
 
@@ -38,25 +38,31 @@ _TRANSIENT_REASONS = frozenset({WaitReason.UNFLUSHED, WaitReason.CLEANING, WaitR
 """Conditions that clear by themselves shortly, so `copy` waits for them."""
 
 
-class Verbs:
-    def __init__(self, context: TierState, scheduler: Copying, retention: Retention, publisher: Publisher) -> None:
+class CopyAndEvictCommands:
+    def __init__(
+        self,
+        context: TiererContext,
+        scheduler: UploadScheduler,
+        retention: RetentionManager,
+        publisher: MetadataPublisher,
+    ) -> None:
         self._context = context
         self._scheduler = scheduler
         self._retention = retention
         self._publisher = publisher
 
     # --- dry runs ----------------------------------------------------------------------------------------------------
-    async def plan_copy(self, *, roll: bool = False) -> VerbResult:
+    async def plan_copy(self, *, roll: bool = False) -> CommandResult:
         """Return what `copy` would upload now. With *roll*, treat the active segments as closed."""
-        if (refused := unclaimed(self._context.claim)) is not None:
+        if (refused := result_if_unclaimed(self._context.claim)) is not None:
             return refused
         rows = []
         for view in self._context.views.values():
-            if segments := (*self._scheduler.mends(view.id), *self._scheduler.plan(view.id, roll=roll).segments):
+            if segments := (*self._scheduler.repairs(view.id), *self._scheduler.plan(view.id, roll=roll).segments):
                 rows.append(_planned_row(view, segments))
         return await self._dry_run_result(rows, self._unfinished())
 
-    async def plan_evict(self) -> VerbResult:
+    async def plan_evict(self) -> CommandResult:
         """Return what `evict` would delete now."""
         if (refused := await self._check_evict_preconditions()) is not None:
             return refused
@@ -69,15 +75,15 @@ class Verbs:
                 if segments:
                     rows.append(_planned_row(view, segments))
         except BUCKET_ERRORS as error:
-            return VerbResult(outcome=outcome_of(error), detail=printable(str(error)))
+            return CommandResult(outcome=outcome_of(error), detail=printable(str(error)))
         return await self._dry_run_result(rows, damaged)
 
-    async def _dry_run_result(self, rows: list[PlannedRow], left: list[VerbRow]) -> VerbResult:
+    async def _dry_run_result(self, rows: list[PlannedRow], left: list[UnfinishedPartition]) -> CommandResult:
         """An unresponsive bucket changes only the outcome, not the plan."""
         outcome, detail = _final_outcome(left)
         if not await self._verify_ownership():
             outcome, detail = Outcome.UNAVAILABLE, self._context.claim_status.why_not_owned
-        return VerbResult(
+        return CommandResult(
             outcome=outcome,
             detail=detail,
             segments=sum(row.segments for row in rows),
@@ -94,22 +100,22 @@ class Verbs:
             return False
 
     # --- copy --------------------------------------------------------------------------------------------------------
-    async def copy(self, *, wait: bool, timeout_ms: int | None, report: Report) -> VerbResult:
+    async def copy(self, *, wait: bool, timeout_ms: int | None, report: ProgressCallback) -> CommandResult:
         """Upload all eligible segments. Without *wait*, or after a timeout, they remain queued.
 
         With *wait*, also write the heads and topic files, so that readers of the bucket see the uploaded segments.
         """
-        refused = unclaimed(self._context.claim)
+        refused = result_if_unclaimed(self._context.claim)
         if refused is not None:
             return refused
         initial_failures = {part: self._scheduler.failures(part) for part in self._context.views}
         ends = {part: view.active_base for part, view in self._context.views.items()}  # ignore later rolls
         initial_totals = self._scheduler.totals.segments, self._scheduler.totals.bytes
-        self._scheduler.hurry()
+        self._scheduler.retry_now()
         if not wait:
-            return VerbResult(outcome=Outcome.DONE)
+            return CommandResult(outcome=Outcome.DONE)
         done = asyncio.Event()
-        self._scheduler.totals.finished.append(done.set)
+        self._scheduler.totals.listeners.append(done.set)
         try:
             async with asyncio.timeout(None if timeout_ms is None else timeout_ms / 1000):
                 outcome, detail = await self._wait_for_uploads(initial_failures, ends, initial_totals, done, report)
@@ -118,11 +124,11 @@ class Verbs:
         except TimeoutError:
             outcome, detail = self._timeout_outcome(ends, f"timed out after {timeout_ms} ms")
         finally:
-            self._scheduler.totals.finished.remove(done.set)
+            self._scheduler.totals.listeners.remove(done.set)
         totals, left = self._scheduler.totals, self._unfinished()
         if outcome is Outcome.DONE:  # a loss may have been found while the heads were written
             outcome, detail = _final_outcome(left)
-        result = VerbResult(
+        result = CommandResult(
             outcome=outcome,
             detail=detail,
             segments=totals.segments - initial_totals[0],
@@ -138,7 +144,7 @@ class Verbs:
             error = await asyncio.shield(asyncio.ensure_future(self._publisher.flush()))
             if error is None:
                 return None
-            if (refused := unclaimed(self._context.claim)) is not None:
+            if (refused := result_if_unclaimed(self._context.claim)) is not None:
                 return refused.outcome, refused.detail
             if is_permanent(error):
                 break
@@ -151,10 +157,10 @@ class Verbs:
         ends: dict[PartitionId, int],
         initial_totals: tuple[int, int],
         done: asyncio.Event,
-        report: Report,
+        report: ProgressCallback,
     ) -> tuple[Outcome, str]:
         while True:
-            refused = unclaimed(self._context.claim)
+            refused = result_if_unclaimed(self._context.claim)
             if refused is not None:
                 return refused.outcome, refused.detail
             busy = self._busy_partitions(ends)
@@ -185,7 +191,7 @@ class Verbs:
         if unavailable is not None and all(isinstance(error, RemoteUnavailable) for error in errors):
             return Outcome.UNAVAILABLE, f"{detail}: {unavailable}"
         store = self._context.bucket.store
-        if busy and isinstance(store, WatchedStore) and store.calls.silent_ms >= 1000 * _BUCKET_TIMEOUT_S:
+        if busy and isinstance(store, MonitoredStore) and store.calls.silent_ms >= 1000 * _BUCKET_TIMEOUT_S:
             no_response = f"the bucket has not responded for {store.calls.silent_ms // 1000} s"
             return Outcome.UNAVAILABLE, f"{detail}: {store.calls.refusal or no_response}"
         return Outcome.TIMEOUT, detail
@@ -200,18 +206,22 @@ class Verbs:
 
     def _is_busy(self, part: PartitionId, end: int) -> bool:
         plan = self._scheduler.plan(part)
-        if self._scheduler.mends(part) or any(segment.base < end for segment in plan.segments):
+        if self._scheduler.repairs(part) or any(segment.base < end for segment in plan.segments):
             return True
         soon = plan.waiting is not None and plan.waiting.reason in _TRANSIENT_REASONS
         return soon and any(segment.base < end for segment in self._scheduler.uncopied(part))
 
-    def _report_progress(self, busy: list[PartitionId], initial_totals: tuple[int, int], report: Report) -> None:
+    def _report_progress(
+        self, busy: list[PartitionId], initial_totals: tuple[int, int], report: ProgressCallback
+    ) -> None:
         todo = [segment for part in busy for segment in self._scheduler.plan(part).segments]
         totals = self._scheduler.totals
         segments, size = totals.segments - initial_totals[0], totals.bytes - initial_totals[1]
-        report(VerbProgress(segments, segments + len(todo), size, size + sum(segment.size_bytes for segment in todo)))
+        report(
+            CommandProgress(segments, segments + len(todo), size, size + sum(segment.size_bytes for segment in todo))
+        )
 
-    def _unfinished(self) -> list[VerbRow]:
+    def _unfinished(self) -> list[UnfinishedPartition]:
         """Return the partitions that have a closed segment that is not uploaded, or whose remote copy is lost."""
         rows = []
         for part, view in self._context.views.items():
@@ -223,12 +233,12 @@ class Verbs:
             rows.append(self._unfinished_row(view, waiting))
         return rows
 
-    def _unfinished_row(self, view: PartitionView, waiting: Waiting) -> VerbRow:
+    def _unfinished_row(self, view: PartitionView, waiting: Waiting) -> UnfinishedPartition:
         row = self._context.catalog.partition(view.id)
-        return VerbRow(view.id, view.name.topic, row.copied_to if row else None, waiting)
+        return UnfinishedPartition(view.id, view.name.topic, row.copied_to if row else None, waiting)
 
     # --- evict -------------------------------------------------------------------------------------------------------
-    async def evict(self, report: Report) -> VerbResult:
+    async def evict(self, report: ProgressCallback) -> CommandResult:
         """Delete every local segment whose remote copy is committed and verified, regardless of local retention."""
         refused = await self._check_evict_preconditions()
         if refused is not None:
@@ -238,27 +248,27 @@ class Verbs:
             for part in list(self._context.views):
                 evicted = await self._retention.evict_now(part)
                 segments, size = segments + evicted.segments, size + evicted.bytes
-                report(VerbProgress(segments, segments, size, size))
+                report(CommandProgress(segments, segments, size, size))
         except BUCKET_ERRORS as error:
-            return VerbResult(outcome=outcome_of(error), detail=printable(str(error)), segments=segments, bytes=size)
+            return CommandResult(outcome=outcome_of(error), detail=printable(str(error)), segments=segments, bytes=size)
         left = tuple(self._unfinished())
         outcome, detail = _final_outcome(left)
-        return VerbResult(outcome=outcome, detail=detail, segments=segments, bytes=size, left=left)
+        return CommandResult(outcome=outcome, detail=detail, segments=segments, bytes=size, left=left)
 
-    async def _check_evict_preconditions(self) -> VerbResult | None:
-        refused = unclaimed(self._context.claim)
+    async def _check_evict_preconditions(self) -> CommandResult | None:
+        refused = result_if_unclaimed(self._context.claim)
         if refused is not None:
             return refused
-        blocking_reason = self._retention.trouble()
+        blocking_reason = self._retention.blocking_reason()
         if blocking_reason is not None:
-            return VerbResult(outcome=Outcome.FAILED, detail=blocking_reason)
+            return CommandResult(outcome=Outcome.FAILED, detail=blocking_reason)
         if not await self._context.ownership.verify():
-            unavailable = VerbResult(outcome=Outcome.UNAVAILABLE, detail=self._context.claim_status.why_not_owned)
-            return unclaimed(self._context.claim) or unavailable
+            unavailable = CommandResult(outcome=Outcome.UNAVAILABLE, detail=self._context.claim_status.why_not_owned)
+            return result_if_unclaimed(self._context.claim) or unavailable
         return None
 
 
-def _final_outcome(left: Sequence[VerbRow]) -> tuple[Outcome, str]:
+def _final_outcome(left: Sequence[UnfinishedPartition]) -> tuple[Outcome, str]:
     """Do not report success if remote segments are lost, because that prevents the eviction of local ones."""
     lost = next((row.waiting.detail for row in left if row.waiting.reason is WaitReason.LOST), None)
     return (Outcome.DONE, "") if lost is None else (Outcome.PINNED, lost)

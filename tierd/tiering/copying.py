@@ -15,14 +15,14 @@ from tierd.base.ids import PartitionId
 from tierd.remote.errors import ClaimLost
 from tierd.remote.failures import Failure, Operation, error_text, is_permanent, printable
 from tierd.remote.view import Waiting, WaitReason
-from tierd.remote.watched import WatchedStore
+from tierd.remote.watched import MonitoredStore
 from tierd.storage.view import PartitionView, SegmentView
-from tierd.tiering.copier import Abandoned
+from tierd.tiering.copier import UploadCancelled
 from tierd.tiering.failure_tracker import is_reportable
-from tierd.tiering.passed import passed_to
-from tierd.tiering.plan import CopyFacts, CopyPlan, plan_copy, plan_mends, rolled, uncopied, why_waiting
-from tierd.tiering.state import TierState
-from tierd.tiering.tries import Tries
+from tierd.tiering.passed import expired_below
+from tierd.tiering.plan import UploadInputs, UploadPlan, as_if_rolled, plan_repairs, plan_uploads, uncopied, why_waiting
+from tierd.tiering.state import TiererContext
+from tierd.tiering.tries import UploadRunner
 
 log = logging.getLogger(__name__)
 
@@ -34,31 +34,31 @@ _EXPIRY_REQUEST_INTERVAL_MS = 1000
 
 
 @dataclass(slots=True)
-class Attempt:
+class PartitionUploadState:
     segment: SegmentView | None = None
     """The segment that is being uploaded."""
-    begun_ms: int = 0  # monotonic, like the other times here
+    started_ms: int = 0  # monotonic, like the other times here
     task: asyncio.Task[None] | None = None
     failures: int = 0
     error: TierdError | OSError | None = None
-    failed: int | None = None
+    failed_base: int | None = None
     failed_ms: int = 0
     timer: asyncio.TimerHandle | None = None
     """Set during the backoff after a failure."""
-    passed_ms: int = -_EXPIRY_REQUEST_INTERVAL_MS
+    expiry_requested_ms: int = -_EXPIRY_REQUEST_INTERVAL_MS
 
 
 @dataclass(slots=True)
-class Totals:
+class UploadTotals:
     """Counters since startup. Commands report their differences."""
 
     segments: int = 0
     bytes: int = 0
-    finished: list[Callable[[], None]] = field(default_factory=list)
+    listeners: list[Callable[[], None]] = field(default_factory=list)
     """Called after every attempt, successful or not."""
 
 
-class Copying:
+class UploadScheduler:
     """Runs on the event loop; the uploads run in threads.
 
     *on_copied* is called after each commit, and *on_expired* when a partition's next segment has expired before upload.
@@ -66,7 +66,7 @@ class Copying:
 
     def __init__(
         self,
-        context: TierState,
+        context: TiererContext,
         ensure_head_current: Callable[[PartitionId], Awaitable[bool]],
         on_copied: Callable[[PartitionId], None],
         on_expired: Callable[[PartitionId], None] = lambda _: None,
@@ -77,13 +77,13 @@ class Copying:
         self._on_expired = on_expired
         threads = context.options.remote.copy_threads
         self._executor = ThreadPoolExecutor(threads, "copy")
-        self.tries = Tries(context, self._count_bytes)
+        self.runner = UploadRunner(context, self._count_bytes)
         self._queue: OrderedDict[PartitionId, None] = OrderedDict()
-        self._attempts: dict[PartitionId, Attempt] = {}
+        self._attempts: dict[PartitionId, PartitionUploadState] = {}
         self._running: set[asyncio.Task[None]] = set()
         self._deferred: set[PartitionId] = set()
         self._recheck_timer: asyncio.TimerHandle | None = None
-        self.totals = Totals()
+        self.totals = UploadTotals()
         self._totals_lock = threading.Lock()
         context.failures.add_source(self._failing_uploads)
 
@@ -98,15 +98,15 @@ class Copying:
         attempt, view = self._attempts.get(part), self._context.views.get(part)
         if attempt is None or view is None or attempt.timer is None:
             return
-        if all(segment.base != attempt.failed for segment in view.closed):
+        if all(segment.base != attempt.failed_base for segment in view.closed):
             attempt.timer.cancel()
-            attempt.failures, attempt.error, attempt.failed, attempt.timer = 0, None, None, None
+            attempt.failures, attempt.error, attempt.failed_base, attempt.timer = 0, None, None, None
 
     def wake_all(self) -> None:
         self._queue.update(dict.fromkeys(self._context.views))
         self._start_uploads()
 
-    def hurry(self) -> None:
+    def retry_now(self) -> None:
         """Cancel all backoff delays, for `tierd copy`."""
         for part, attempt in self._attempts.items():
             if attempt.timer is not None:
@@ -122,12 +122,12 @@ class Copying:
                 attempt.timer.cancel()
             del self._attempts[part]
 
-    def plan(self, part: PartitionId, *, roll: bool = False) -> CopyPlan:
+    def plan(self, part: PartitionId, *, roll: bool = False) -> UploadPlan:
         """Plan the partition's uploads; with *roll*, as if its active segment were closed."""
         view, inputs = self._context.views[part], self._inputs(part)
-        return plan_copy(rolled(view, inputs.now_ms) if roll else view, inputs)
+        return plan_uploads(as_if_rolled(view, inputs.now_ms) if roll else view, inputs)
 
-    def idle(self, part: PartitionId) -> tuple[SegmentView, ...]:
+    def queued_segments(self, part: PartitionId) -> tuple[SegmentView, ...]:
         """Return the segments that only wait for a thread or a retry; none while the partition is uploading."""
         return () if self.is_busy(part) else self.plan(part).segments
 
@@ -135,10 +135,10 @@ class Copying:
         attempt = self._attempts.get(part)
         return attempt is not None and attempt.segment is not None
 
-    def mends(self, part: PartitionId) -> tuple[SegmentView, ...]:
+    def repairs(self, part: PartitionId) -> tuple[SegmentView, ...]:
         """Return the local segments to upload again because their remote copies are lost."""
         lost = self._lost_ranges(part)
-        return plan_mends(self._context.views[part], self._inputs(part), lost)[0] if lost else ()
+        return plan_repairs(self._context.views[part], self._inputs(part), lost)[0] if lost else ()
 
     def _lost_ranges(self, part: PartitionId) -> dict[tuple[int, int], int]:
         return {(loss.base, loss.next_base): loss.size_bytes for loss in self._context.losses.of(part)}
@@ -151,7 +151,7 @@ class Copying:
             if waiting is not None and waiting.reason is WaitReason.CLAIM and self._context.claim.detail:
                 return Waiting(WaitReason.CLAIM, f"{waiting.detail}: {self._context.claim.detail}")
             return waiting
-        _, unrepairable = plan_mends(view, inputs, self._lost_ranges(part))
+        _, unrepairable = plan_repairs(view, inputs, self._lost_ranges(part))
         first = next((loss for loss in lost if (loss.base, loss.next_base) in unrepairable), lost[0])
         if unrepairable:
             outcome = (
@@ -161,10 +161,10 @@ class Copying:
             outcome = "the local segment will be uploaded again" + (f"; {inputs.retrying}" if inputs.retrying else "")
         return Waiting(WaitReason.LOST, f"offsets {first.base} to {first.next_base - 1}: {first.why}; {outcome}")
 
-    def _next_segment(self, part: PartitionId, attempt: Attempt) -> SegmentView | None:
+    def _next_segment(self, part: PartitionId, attempt: PartitionUploadState) -> SegmentView | None:
         """Return the next segment to upload. Repairs come first, except for one that has just failed."""
-        plan, repairs = self.plan(part), self.mends(part)
-        failed = attempt.failed if attempt.error is not None else None
+        plan, repairs = self.plan(part), self.repairs(part)
+        failed = attempt.failed_base if attempt.error is not None else None
         queue = [*(segment for segment in repairs if segment.base != failed), *plan.segments, *repairs]
         if not queue:
             self._schedule_recheck(part, plan.waiting)
@@ -177,7 +177,7 @@ class Copying:
         return uncopied(self._context.views[part], row.copied_to if row else None)
 
     @property
-    def under_way(self) -> int:
+    def in_progress(self) -> int:
         return len(self._running)
 
     def error(self, part: PartitionId) -> TierdError | OSError | None:
@@ -212,20 +212,22 @@ class Copying:
                     attempts=attempt.failures,
                 )
 
-    def _inputs(self, part: PartitionId) -> CopyFacts:
+    def _inputs(self, part: PartitionId) -> UploadInputs:
         row = self._context.catalog.partition(part)
-        attempt = self._attempts.get(part, Attempt())
+        attempt = self._attempts.get(part, PartitionUploadState())
         store, limits = self._context.bucket.store, self._context.bucket.limits
-        return CopyFacts(
+        return UploadInputs(
             claim=self._context.claim.state,
             copied_to=row.copied_to if row else None,
             loaded=row is not None,
             copying=attempt.segment.base if attempt.segment else None,
-            copying_ms=self._context.clock.monotonic_ms() - attempt.begun_ms,
-            silent_ms=store.calls.silent_ms if isinstance(store, WatchedStore) and store.calls.refusal is None else 0,
+            copying_ms=self._context.clock.monotonic_ms() - attempt.started_ms,
+            unresponsive_ms=store.calls.silent_ms
+            if isinstance(store, MonitoredStore) and store.calls.refusal is None
+            else 0,
             quota=None if limits is None else limits.holding_copies,
             retrying=None if attempt.error is None else _describe_retry(attempt),
-            passed_to=passed_to(self._context, self._context.views[part], row.copied_to if row else None),
+            expired_below=expired_below(self._context, self._context.views[part], row.copied_to if row else None),
             paused=None if self._context.paused is None else str(self._context.paused),
             now_ms=self._context.clock.now_ms(),
         )
@@ -236,29 +238,29 @@ class Copying:
             if not self._context.held or self._context.stopping or self._context.paused is not None:
                 return
             part, _ = self._queue.popitem(last=False)
-            attempt = self._attempts.setdefault(part, Attempt())
+            attempt = self._attempts.setdefault(part, PartitionUploadState())
             if part not in self._context.views or attempt.segment is not None or attempt.timer is not None:
                 continue
             segment = self._next_segment(part, attempt)
             if segment is None:
                 continue
-            attempt.segment, attempt.begun_ms = segment, self._context.clock.monotonic_ms()
+            attempt.segment, attempt.started_ms = segment, self._context.clock.monotonic_ms()
             task = asyncio.ensure_future(self._upload(self._context.views[part], segment, attempt))
             attempt.task = task
             self._running.add(task)
             task.add_done_callback(self._on_task_done)
 
-    def _request_expiry(self, part: PartitionId, attempt: Attempt, waiting: Waiting | None) -> None:
+    def _request_expiry(self, part: PartitionId, attempt: PartitionUploadState, waiting: Waiting | None) -> None:
         """Run retention early, because an expired segment blocks the later ones until the log start offset passes
         it."""
         now_ms = self._context.clock.monotonic_ms()
         if (
             waiting is None
             or waiting.reason is not WaitReason.EXPIRED
-            or now_ms < attempt.passed_ms + _EXPIRY_REQUEST_INTERVAL_MS
+            or now_ms < attempt.expiry_requested_ms + _EXPIRY_REQUEST_INTERVAL_MS
         ):
             return
-        attempt.passed_ms = now_ms
+        attempt.expiry_requested_ms = now_ms
         self._on_expired(part)
 
     def _schedule_recheck(self, part: PartitionId, waiting: Waiting | None) -> None:
@@ -275,7 +277,7 @@ class Copying:
         self._queue.update(dict.fromkeys(parts))
         self._start_uploads()
 
-    async def hold(self, part: PartitionId) -> None:
+    async def wait_until_idle(self, part: PartitionId) -> None:
         """Wait for the partition's upload in progress and resolve interrupted ones. Raises RemoteUnavailable.
 
         This precedes compaction. The view is already marked `cleaning`, so no new upload starts.
@@ -285,8 +287,8 @@ class Copying:
             await asyncio.wait({attempt.task})
         if not self._context.held or self._context.catalog.partition(part) is None:
             raise RemoteUnavailable("the partition's remote state is not known yet")
-        await self._context.blocking(lambda: self.tries.settle(part))
-        self._context.tell(part)
+        await self._context.blocking(lambda: self.runner.resolve_interrupted(part))
+        self._context.notify_broker(part)
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._running.discard(task)
@@ -294,10 +296,10 @@ class Copying:
             task.result()  # an unhandled exception is a bug; the loop's handler ends the process
         self._start_uploads()
         if not self._running:
-            self.tries.buffers.trim()
+            self.runner.buffers.trim()
 
     # --- one upload--------------------------------------------------------------------------------------------------
-    async def _upload(self, view: PartitionView, segment: SegmentView, attempt: Attempt) -> None:
+    async def _upload(self, view: PartitionView, segment: SegmentView, attempt: PartitionUploadState) -> None:
         context, part = self._context, view.id
         loop = asyncio.get_running_loop()
         started_ms = context.clock.monotonic_ms()
@@ -308,8 +310,8 @@ class Copying:
                     f"cannot record the empty range [{last.remote.base}, {last.remote.next_base}) in the head"
                 )
             lost = {loss.segment_id for loss in context.losses.of(part)}
-            replaced = await loop.run_in_executor(self._executor, lambda: self.tries.run(view, segment, lost))
-        except Abandoned:
+            replaced = await loop.run_in_executor(self._executor, lambda: self.runner.run(view, segment, lost))
+        except UploadCancelled:
             attempt.segment = None
             self._queue[part] = None  # uploads may already have been resumed
         # Fenced before the commit. The new owner decides what happens to the uploaded objects.
@@ -336,15 +338,15 @@ class Copying:
             }
             log.info("segment copied again" if replaced else "segment copied", extra=fields)
             for row in replaced:
-                context.forget(row.remote.segment_id)
-            context.losses.mended(part, replaced)
-            context.tell(part)
+                context.drop_cached(row.remote.segment_id)
+            context.losses.clear(part, replaced)
+            context.notify_broker(part)
             self._on_copied(part)
             self._queue[part] = None
-        for listener in list(self.totals.finished):
+        for listener in list(self.totals.listeners):
             listener()
 
-    def count(self, size_bytes: int) -> None:
+    def count_upload(self, size_bytes: int) -> None:
         """Count a segment that was uploaded outside the scheduler. Thread-safe."""
         with self._totals_lock:
             self.totals.segments += 1
@@ -356,11 +358,11 @@ class Copying:
             self.totals.bytes += length
 
     def _schedule_retry(
-        self, part: PartitionId, attempt: Attempt, segment: SegmentView, error: TierdError | OSError
+        self, part: PartitionId, attempt: PartitionUploadState, segment: SegmentView, error: TierdError | OSError
     ) -> None:
         """Retry with exponential backoff, or after the maximum delay if the error is unlikely to be transient."""
         attempt.failures += 1
-        attempt.error, attempt.failed, attempt.failed_ms = error, segment.base, self._context.clock.monotonic_ms()
+        attempt.error, attempt.failed_base, attempt.failed_ms = error, segment.base, self._context.clock.monotonic_ms()
         backoff = Backoff(self._context.options.retry_ms, self._context.options.remote.retry_max_ms)
         pause_ms = backoff.delay_ms(attempt.failures) if isinstance(error, RemoteUnavailable) else backoff.max_ms
         pause_s = pause_ms / 1000 * random.uniform(0.5, 1)  # noqa: S311 (jitter)
@@ -368,7 +370,7 @@ class Copying:
         log.warning("copy failed: %s", error, extra={"partition": self._context.views.name_of(part), **fields})
         attempt.timer = asyncio.get_running_loop().call_later(pause_s, self._retry, part, attempt)
 
-    def _retry(self, part: PartitionId, attempt: Attempt) -> None:
+    def _retry(self, part: PartitionId, attempt: PartitionUploadState) -> None:
         attempt.timer = None
         self.wake(part)
 
@@ -381,10 +383,10 @@ class Copying:
                 attempt.timer.cancel()
         await asyncio.gather(*self._running, return_exceptions=True)
         self._executor.shutdown(wait=False, cancel_futures=True)
-        self.tries.close()
+        self.runner.close()
 
 
-def _describe_retry(attempt: Attempt) -> str:
+def _describe_retry(attempt: PartitionUploadState) -> str:
     failed = f"attempt {attempt.failures} failed: {printable(str(attempt.error))}"
     if attempt.timer is None:
         return failed

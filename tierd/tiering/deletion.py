@@ -8,7 +8,7 @@ from tierd.remote.open import Bucket
 from tierd.remote.store import DeleteOutcome
 from tierd.tiering.catalog import Catalog
 from tierd.tiering.lifecycle import CopyState
-from tierd.tiering.refusals import REFUSED_AGAIN_MS, Refusals, Stuck
+from tierd.tiering.refusals import REFUSED_RETRY_MS, BatchRefusal, RefusedDeletes
 from tierd.tiering.rows import CatalogSegment
 
 log = logging.getLogger(__name__)
@@ -18,7 +18,7 @@ BATCH = 300
 
 
 def delete_segments(
-    bucket: Bucket, catalog: Catalog, refusals: Refusals, segments: Sequence[CatalogSegment], *, now_ms: int
+    bucket: Bucket, catalog: Catalog, refusals: RefusedDeletes, segments: Sequence[CatalogSegment], *, now_ms: int
 ) -> int:
     """Delete the segments and return how many were deleted. Blocking.
 
@@ -28,18 +28,18 @@ def delete_segments(
     deleted = 0
     for start in range(0, len(segments), BATCH):
         batch = segments[start : start + BATCH]
-        catalog.deleting(*[row for row in batch if row.state is not CopyState.DELETE_STARTED])
+        catalog.mark_delete_started(*[row for row in batch if row.state is not CopyState.DELETE_STARTED])
         deleted += _delete_batch(bucket, catalog, refusals, batch, now_ms)
     return deleted
 
 
-def due(catalog: Catalog, now_ms: int) -> list[CatalogSegment]:
+def due_deletes(catalog: Catalog, now_ms: int) -> list[CatalogSegment]:
     started = catalog.in_state(CopyState.DELETE_STARTED)
     return [row for row in started if row.due_ms is None or row.due_ms <= now_ms]
 
 
 def _delete_batch(
-    bucket: Bucket, catalog: Catalog, refusals: Refusals, batch: Sequence[CatalogSegment], now_ms: int
+    bucket: Bucket, catalog: Catalog, refusals: RefusedDeletes, batch: Sequence[CatalogSegment], now_ms: int
 ) -> int:
     with_objects = [row for row in batch if row.remote.size_bytes]
     for row in with_objects:
@@ -52,22 +52,22 @@ def _delete_batch(
     refused = _refused(outcomes)
     refused_rows = [row for row in with_objects if refused & _keys(row)]
     if refused_rows:
-        catalog.deleting(*refused_rows, due_ms=now_ms + REFUSED_AGAIN_MS)
+        catalog.mark_delete_started(*refused_rows, due_ms=now_ms + REFUSED_RETRY_MS)
     done = [row for row in batch if row not in refused_rows]
-    catalog.deleted(*done)
-    _record_refusal(refusals, batch, Stuck.of(outcomes), len(refused_rows), now_ms)
+    catalog.mark_delete_finished(*done)
+    _record_refusal(refusals, batch, BatchRefusal.of(outcomes), len(refused_rows), now_ms)
     return len(done)
 
 
 def _record_refusal(
-    refusals: Refusals, batch: Sequence[CatalogSegment], refusal: Stuck | None, segments: int, now_ms: int
+    refusals: RefusedDeletes, batch: Sequence[CatalogSegment], refusal: BatchRefusal | None, segments: int, now_ms: int
 ) -> None:
     if refusal is not None:  # log once per batch
         fields = {"segments": segments, "key": refusal.key, "reason": refusal.why, "locked_until_ms": refusal.until_ms}
         log.error("the bucket refused a delete; retrying in one day", extra=fields)
     for part in {row.remote.part for row in batch}:
         batch_refusal = refusal if refusal is not None and any(refusal.key in _keys(row) for row in batch) else None
-        refusals.note(part, batch_refusal, now_ms + REFUSED_AGAIN_MS)
+        refusals.record_batch(part, batch_refusal, now_ms + REFUSED_RETRY_MS)
 
 
 def _keys(row: CatalogSegment) -> set[str]:

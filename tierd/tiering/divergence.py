@@ -20,16 +20,16 @@ from tierd.tiering.segments import RemoteSegment
 _UNCLAIMED = "unclaimed"
 
 
-def outside(catalog: Catalog, views: Iterable[PartitionView]) -> dict[PartitionId, int]:
+def find_diverged(catalog: Catalog, views: Iterable[PartitionView]) -> dict[PartitionId, int]:
     """Return the first divergent offset of each partition that diverges below the end of its uploaded data."""
-    unclaimed = unclaimed_firsts(catalog)
+    unclaimed = unclaimed_first_appends(catalog)
     found = {}
     for view in views:
         row = catalog.partition(view.id)
         if row is None or row.copied_to is None:
             continue
         stop = min(row.copied_to, view.log_end)
-        starts = [differs_at(local_epochs(view), catalog.in_range(view.id, view.local_start, stop), stop)]
+        starts = [first_divergent_offset(local_epochs(view), catalog.in_range(view.id, view.local_start, stop), stop)]
         if (first := unclaimed.get(view.id)) is not None and first < stop:
             starts.append(first)
         known = [start for start in starts if start is not None]
@@ -38,7 +38,7 @@ def outside(catalog: Catalog, views: Iterable[PartitionView]) -> dict[PartitionI
     return found
 
 
-def differs_at(local: Sequence[EpochStart], remote: Iterable[RemoteSegment], stop: int) -> int | None:
+def first_divergent_offset(local: Sequence[EpochStart], remote: Iterable[RemoteSegment], stop: int) -> int | None:
     """Return the first offset below *stop* whose local and remote epochs differ. An unknown epoch matches any."""
     for segment in remote:
         end = min(segment.next_base, stop)
@@ -64,7 +64,7 @@ def local_epochs(view: PartitionView) -> tuple[EpochStart, ...]:
     return tuple(EpochStart(entry.epoch, entry.start_offset) for entry in entries)
 
 
-def unclaimed_firsts(catalog: Catalog) -> dict[PartitionId, int]:
+def unclaimed_first_appends(catalog: Catalog) -> dict[PartitionId, int]:
     """Return, for each partition, the first offset that a run may have written without ever holding the claim."""
     rows = json.loads(catalog.get(_UNCLAIMED) or "[]")
     return {PartitionId(Uuid.parse(topic_id), number): first for topic_id, number, first in rows}
@@ -72,7 +72,7 @@ def unclaimed_firsts(catalog: Catalog) -> dict[PartitionId, int]:
 
 def add_unclaimed(catalog: Catalog, firsts: Mapping[PartitionId, int]) -> None:
     """Record the first appends of a run that ended without its claim. The lowest offset of each partition is kept."""
-    known = unclaimed_firsts(catalog)
+    known = unclaimed_first_appends(catalog)
     merged = {**firsts, **{part: min(first, firsts.get(part, first)) for part, first in known.items()}}
     rows = [[str(part.topic_id), part.partition, first] for part, first in sorted(merged.items())]
     catalog.put(_UNCLAIMED, json.dumps(rows))

@@ -8,7 +8,7 @@ from tierd.base.ids import PartitionId
 from tierd.base.spans import uncovered
 from tierd.remote.heads import Gap
 
-By = dict[str, tuple[Gap, ...]]
+GapsByPartition = dict[str, tuple[Gap, ...]]
 
 
 class DroppedOffsets:
@@ -19,34 +19,34 @@ class DroppedOffsets:
     """
 
     def __init__(self, stored_json: str | None) -> None:
-        self._gaps: By = {}
-        self.now(stored_json or "{}")
+        self._gaps: GapsByPartition = {}
+        self.load(stored_json or "{}")
 
     def __bool__(self) -> bool:
         return bool(self._gaps)
 
-    def now(self, stored_json: str) -> None:
+    def load(self, stored_json: str) -> None:
         self._gaps = {part: tuple(Gap(**gap) for gap in gaps) for part, gaps in json.loads(stored_json).items()}
 
     def of(self, part: PartitionId) -> tuple[Gap, ...]:
         return self._gaps.get(str(part), ())
 
-    def with_one(self, part: PartitionId, gap: Gap) -> str:
+    def json_with(self, part: PartitionId, gap: Gap) -> str:
         """Return the JSON with *gap* appended, merged with the previous gap if the two are adjacent."""
         gaps = self.of(part)
         if gaps and gaps[-1].stop == gap.start:
             gaps, gap = gaps[:-1], replace(gap, start=gaps[-1].start)
         return _to_json({**self._gaps, str(part): (*gaps, gap)})
 
-    def without(self, part: PartitionId) -> str:
+    def json_without(self, part: PartitionId) -> str:
         return _to_json({other: gaps for other, gaps in self._gaps.items() if other != str(part)})
 
 
-def _to_json(gaps: By) -> str:
+def _to_json(gaps: GapsByPartition) -> str:
     return json.dumps({part: [asdict(gap) for gap in ranges] for part, ranges in gaps.items()})
 
 
-def still_missing(gaps: Iterable[Gap], committed: Sequence[tuple[int, int]]) -> tuple[Gap, ...]:
+def subtract_committed(gaps: Iterable[Gap], committed: Sequence[tuple[int, int]]) -> tuple[Gap, ...]:
     """Return *gaps* without the *committed* ranges. An upload that seemed to fail may have been committed anyway."""
     return tuple(
         replace(gap, start=start, stop=stop)

@@ -15,19 +15,19 @@ from tierd.base.ids import PartitionId
 from tierd.config.units import show_bytes
 from tierd.remote.heads import Gap
 from tierd.storage.view import PartitionView, SegmentView
-from tierd.tiering.copying import Copying
-from tierd.tiering.leaving import Leaving
-from tierd.tiering.retention import Retention
-from tierd.tiering.state import TierState
+from tierd.tiering.copying import UploadScheduler
+from tierd.tiering.leaving import PendingFileDeletes
+from tierd.tiering.retention import RetentionManager
+from tierd.tiering.state import TiererContext
 
 log = logging.getLogger(__name__)
 
-WHO = "tierd.disk.drop.bytes"
+DROP_SETTING = "tierd.disk.drop.bytes"
 _HEADROOM_DIVISOR = 8
 """Free one eighth more than the limit, which is the same hysteresis as for the disk reserve."""
 
 
-def oldest(backlogs: Mapping[PartitionId, Sequence[SegmentView]], need_bytes: int) -> dict[PartitionId, int]:
+def select_oldest(backlogs: Mapping[PartitionId, Sequence[SegmentView]], need_bytes: int) -> dict[PartitionId, int]:
     """Return the offset up to which each log must be deleted to free *need_bytes*, or as much as possible.
 
     Whole segments are chosen by oldest append time, and in offset order within a partition.
@@ -47,16 +47,18 @@ def oldest(backlogs: Mapping[PartitionId, Sequence[SegmentView]], need_bytes: in
     return targets
 
 
-class Dropping:
+class EmergencyDropper:
     """Runs on the event loop."""
 
-    def __init__(self, context: TierState, scheduler: Copying, retention: Retention, disk: Disk) -> None:
+    def __init__(
+        self, context: TiererContext, scheduler: UploadScheduler, retention: RetentionManager, disk: Disk
+    ) -> None:
         self._context = context
         self._scheduler = scheduler
         self._retention = retention
         self._disk = disk
         self.limit_bytes = context.options.disk_drop_bytes
-        self.leaving = Leaving(context.clock)
+        self.pending_deletes = PendingFileDeletes(context.clock)
 
     async def tick(self) -> None:
         """Finish interrupted drops, then check the free space of each data directory."""
@@ -65,7 +67,7 @@ class Dropping:
             return
         for view in list(context.views.values()):
             await self._finish_drop(view)
-        if not self.limit_bytes or self._retention.trouble() is not None:
+        if not self.limit_bytes or self._retention.blocking_reason() is not None:
             return
         for directory in {view.directory.parent for view in context.views.values()}:
             await self._free_space(directory)
@@ -82,21 +84,21 @@ class Dropping:
         need_bytes = self._bytes_to_free(directory)
         if need_bytes <= 0:
             return
-        copied = {view.id: self._retention.evictable_now(view) for view in self._tiered(directory)}
-        for part, target in oldest(copied, need_bytes).items():
+        copied = {view.id: self._retention.evictable_unchecked(view) for view in self._tiered(directory)}
+        for part, target in select_oldest(copied, need_bytes).items():
             await self._evict(self._context.views[part], target)
         need_bytes = self._bytes_to_free(directory)
         if need_bytes <= 0:
             return
         uncopied = {view.id: self._droppable(view) for view in self._tiered(directory)}
-        for part, target in oldest(uncopied, need_bytes).items():
+        for part, target in select_oldest(uncopied, need_bytes).items():
             await self._drop(part, target)
 
     def _bytes_to_free(self, directory: Path) -> int:
         """Return how many bytes must be freed. Files that are about to be deleted count as free space."""
         assert self.limit_bytes is not None
         try:
-            free_bytes = self._disk.free_bytes(directory) + self.leaving.bytes_in(directory)
+            free_bytes = self._disk.free_bytes(directory) + self.pending_deletes.bytes_in(directory)
         except OSError as error:
             log.warning("cannot determine free disk space: %s", error, extra={"directory": str(directory)})
             return 0
@@ -112,7 +114,7 @@ class Dropping:
 
     def _droppable(self, view: PartitionView) -> Sequence[SegmentView]:
         """Return the segments that are ready for upload, unless an upload is running or an older segment must stay."""
-        ready = self._scheduler.idle(view.id)
+        ready = self._scheduler.queued_segments(view.id)
         return ready if ready and view.closed[0] == ready[0] else ()
 
     async def _drop(self, part: PartitionId, stop: int) -> None:
@@ -124,11 +126,11 @@ class Dropping:
         error = self._scheduler.error(part)
         reason = f"dropped before upload because free disk space fell below {show_bytes(self.limit_bytes or 0)}"
         reason += "" if error is None else f"; the upload had failed: {error}"
-        gap = Gap(start=start, stop=stop, reason=reason, who=WHO, accepted_ms=context.clock.now_ms())
+        gap = Gap(start=start, stop=stop, reason=reason, who=DROP_SETTING, accepted_ms=context.clock.now_ms())
         context.catalog.drop_uncopied(part, view.name.topic, gap)
         fields = {"partition": str(view.name), "start": start, "stop": stop, "directory": str(view.directory.parent)}
         log.error("RECORDS ARE LOST because tierd.disk.drop.bytes is set: %s", reason, extra=fields)
-        context.tell(part)
+        context.notify_broker(part)
         await self._evict(view, stop)
 
     async def _evict(self, view: PartitionView, target: int) -> None:
@@ -142,15 +144,15 @@ class Dropping:
         )
 
 
-def notes(context: TierState) -> list[str]:
-    found = ((view.name, note(context, part)) for part, view in context.views.items())
+def describe_all_dropped(context: TiererContext) -> list[str]:
+    found = ((view.name, describe_dropped(context, part)) for part, view in context.views.items())
     return [f"{name}: {text}" for name, text in found if text is not None]
 
 
-def note(context: TierState, part: PartitionId) -> str | None:
+def describe_dropped(context: TiererContext, part: PartitionId) -> str | None:
     """Return a status line about the partition's dropped offsets that are not yet below the log start offset."""
     view = context.views.get(part)
     log_start = 0 if view is None else view.log_start
     gaps = [gap for gap in context.catalog.dropped.of(part) if gap.stop > log_start]
     spans = ", ".join(f"{gap.start} to {gap.stop - 1}" for gap in gaps)
-    return f"offsets {spans} were dropped before upload because of {WHO}" if gaps else None
+    return f"offsets {spans} were dropped before upload because of {DROP_SETTING}" if gaps else None

@@ -12,15 +12,15 @@ from tierd.base.disk import Disk
 from tierd.base.errors import StartRefused
 from tierd.config.state_files import CATALOG, TIERER_LOCK, USAGE
 from tierd.remote.keyring import KeyRing
-from tierd.remote.limits import Limits
-from tierd.remote.open import Bucket, limits_of, open_store
+from tierd.remote.limits import RateLimits
+from tierd.remote.open import Bucket, create_limits, open_store
 from tierd.remote.readonly import ReadOnlyStore
-from tierd.remote.watched import WatchedStore
-from tierd.storage.database import DatabaseDamaged, set_aside
+from tierd.remote.watched import MonitoredStore
+from tierd.storage.database import DatabaseDamaged, quarantine_database
 from tierd.tiering.catalog import Catalog
 from tierd.tiering.options import TiererOptions
 from tierd.tiering.reader import ReaderOptions
-from tierd.tiering.usage import Usage
+from tierd.tiering.usage import UsageTracker
 
 log = logging.getLogger(__name__)
 
@@ -30,11 +30,11 @@ _LOCK_RETRY_S = 0.1
 @dataclass(frozen=True, slots=True)
 class Resources:
     catalog: Catalog
-    usage: Usage
-    store: WatchedStore
+    usage: UsageTracker
+    store: MonitoredStore
     bucket: Bucket
     """Wraps `store`."""
-    limits: Limits
+    limits: RateLimits
     """The rate limits of `store`."""
 
 
@@ -46,11 +46,11 @@ async def open_resources(
     assert remote.url is not None
     await _take_lock(state_dir / TIERER_LOCK, options.lock_wait_ms, clock)
     catalog = open_catalog(state_dir / CATALOG)
-    usage = Usage.begin(state_dir / USAGE, clock, remote.url)
-    limits = limits_of(remote, clock)
+    usage = UsageTracker.start(state_dir / USAGE, clock, remote.url)
+    limits = create_limits(remote, clock)
     plain = open_store(remote.url, remote, disk=disk, clock=clock, meter=usage.meter, limits=limits)
     catalog.use_prefix(plain.keys)
-    store = WatchedStore(ReadOnlyStore(plain.store) if read_only else plain.store, clock)
+    store = MonitoredStore(ReadOnlyStore(plain.store) if read_only else plain.store, clock)
     limits.told.append(store.calls.went_on)
     return Resources(catalog, usage, store, Bucket(store, plain.keys, plain.url, ring, limits), limits)
 
@@ -60,7 +60,7 @@ def open_catalog(path: Path) -> Catalog:
     try:
         return Catalog.open(path)
     except DatabaseDamaged as error:
-        quarantined = set_aside(path)
+        quarantined = quarantine_database(path)
         log.error("the catalog is corrupt; rebuilding it from the bucket", extra={"why": error, "kept": quarantined})
         return Catalog.open(path)
 

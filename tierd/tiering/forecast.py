@@ -9,11 +9,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from tierd.config.model import Remote
+from tierd.config.model import RemoteSettings
 from tierd.config.prices import Prices
 from tierd.config.topic import DAY_MS, TopicSettings
 from tierd.tiering.costs import STANDARD, request_price, storage_price
-from tierd.tiering.options import OWNER_LOOK_MS
+from tierd.tiering.options import OWNER_CHECK_INTERVAL_MS
 
 MONTH_MS = 30 * DAY_MS
 MANIFEST_BYTES = 2_000
@@ -25,7 +25,7 @@ _MONTHS = (1, 12)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Found:
+class PartitionSizes:
     """The sizes and settings of a local partition."""
 
     topic: str
@@ -52,7 +52,7 @@ class Found:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Assumed:
+class Assumptions:
     """The inputs that the user supplies."""
 
     rate_bytes_s: int
@@ -63,7 +63,7 @@ class Assumed:
     """Bytes read from the bucket per day."""
 
 
-def copy_requests(size_bytes: int, part_bytes: int) -> Counter[str]:
+def count_upload_requests(size_bytes: int, part_bytes: int) -> Counter[str]:
     """Count the requests that upload one segment: three objects and an ownership check. An empty segment needs none."""
     if not size_bytes:
         return Counter()
@@ -75,7 +75,9 @@ def copy_requests(size_bytes: int, part_bytes: int) -> Counter[str]:
     return requests
 
 
-def forecast(prices: Prices, remote: Remote, found: Iterable[Found], assumed: Assumed) -> dict[str, Any]:
+def forecast_costs(
+    prices: Prices, remote: RemoteSettings, found: Iterable[PartitionSizes], assumed: Assumptions
+) -> dict[str, Any]:
     """Return the JSON document of `tierd plan`."""
     partitions = list(found)
     rates = _write_rates(partitions, assumed)
@@ -86,7 +88,7 @@ def forecast(prices: Prices, remote: Remote, found: Iterable[Found], assumed: As
         _estimate_topic(prices, remote, [(partitions[index], rates[index]) for index in indexes], assumed)
         for _, indexes in sorted(by_topic.items())
     ]
-    fixed = Counter(ListObjectsV2=MONTH_MS // OWNER_LOOK_MS)
+    fixed = Counter(ListObjectsV2=MONTH_MS // OWNER_CHECK_INTERVAL_MS)
     reads = Counter(GetObject=-(-assumed.read_per_day * 30 // remote.range_bytes))
     return {
         "currency": prices.currency,
@@ -101,7 +103,7 @@ def forecast(prices: Prices, remote: Remote, found: Iterable[Found], assumed: As
     }
 
 
-def _write_rates(partitions: Sequence[Found], assumed: Assumed) -> list[float | None]:
+def _write_rates(partitions: Sequence[PartitionSizes], assumed: Assumptions) -> list[float | None]:
     """Return the write rate of each partition in bytes per day."""
     if assumed.bytes_per_day is None:
         return [partition.bytes_per_day for partition in partitions]
@@ -111,12 +113,17 @@ def _write_rates(partitions: Sequence[Found], assumed: Assumed) -> list[float | 
 
 
 def _estimate_topic(
-    prices: Prices, remote: Remote, partitions: Sequence[tuple[Found, float | None]], assumed: Assumed
+    prices: Prices,
+    remote: RemoteSettings,
+    partitions: Sequence[tuple[PartitionSizes, float | None]],
+    assumed: Assumptions,
 ) -> dict[str, Any]:
     segments = [size for partition, _ in partitions for size, _ in partition.closed]
     size_bytes = sum(segments)
     stored = size_bytes + sum(partition.index_bytes for partition, _ in partitions) + MANIFEST_BYTES * len(segments)
-    upload = sum((copy_requests(size, remote.part_bytes) for size in segments), Counter(PutObject=1 + len(partitions)))
+    upload = sum(
+        (count_upload_requests(size, remote.part_bytes) for size in segments), Counter(PutObject=1 + len(partitions))
+    )
     rates = [rate for _, rate in partitions if rate is not None]
     monthly = [
         _estimate_monthly_requests(partition, rate, remote) for partition, rate in partitions if rate is not None
@@ -138,7 +145,9 @@ def _estimate_topic(
     }
 
 
-def _estimate_monthly_requests(partition: Found, bytes_per_day: float, remote: Remote) -> tuple[int, Counter[str]]:
+def _estimate_monthly_requests(
+    partition: PartitionSizes, bytes_per_day: float, remote: RemoteSettings
+) -> tuple[int, Counter[str]]:
     """Return the number of segments that a partition rolls per month, and the requests that they cause."""
     settings = partition.settings
     if not bytes_per_day:
@@ -151,7 +160,7 @@ def _estimate_monthly_requests(partition: Found, bytes_per_day: float, remote: R
     max_ages_ms = (settings.roll_ms, settings.tierd_archive_max_age_ms)
     roll_interval_ms = min([segment_bytes * DAY_MS / bytes_per_day, *(age for age in max_ages_ms if age is not None)])
     count = -int(-MONTH_MS // max(roll_interval_ms, 1))
-    per_segment = copy_requests(max(1, round(bytes_per_day * roll_interval_ms / DAY_MS)), remote.part_bytes)
+    per_segment = count_upload_requests(max(1, round(bytes_per_day * roll_interval_ms / DAY_MS)), remote.part_bytes)
     per_segment.update(PutObject=1, ListObjectsV2=3)  # the head, and the listings before the head and the eviction
     if settings.deletes and (settings.retention_ms is not None or settings.retention_bytes is not None):
         per_segment.update(DeleteObjects=2, PutObject=1, ListObjectsV2=1)  # segments expire as fast as they roll
@@ -160,9 +169,9 @@ def _estimate_monthly_requests(partition: Found, bytes_per_day: float, remote: R
 
 def _estimate_month(
     prices: Prices,
-    remote: Remote,
+    remote: RemoteSettings,
     topics: Sequence[Mapping[str, Any]],
-    assumed: Assumed,
+    assumed: Assumptions,
     other_requests: Counter[str],
     months: int,
 ) -> dict[str, Any]:
@@ -195,7 +204,7 @@ def _stored_bytes_after(topic: Mapping[str, Any], months: int) -> int:
     return stored
 
 
-def _egress_cost(prices: Prices, assumed: Assumed) -> float:
+def _egress_cost(prices: Prices, assumed: Assumptions) -> float:
     return assumed.read_per_day * 30 / 2**30 * prices.egress
 
 

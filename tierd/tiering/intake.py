@@ -14,7 +14,7 @@ from tierd.remote.keys import Keys, ObjectKind, SegmentName, SegmentObject
 from tierd.remote.manifest import Manifest, parse_manifest
 from tierd.remote.pages import HeadEntry
 from tierd.remote.ranges import ByteRange
-from tierd.remote.reread import reread
+from tierd.remote.reread import retry_if_corrupt
 from tierd.remote.store import ObjectInfo, ObjectStore
 from tierd.tiering.lifecycle import CopyState
 from tierd.tiering.rows import NO_LAYOUT, CatalogSegment
@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
-class Found:
+class ListedSegment:
     """The listed objects of one segment."""
 
     name: SegmentName
@@ -40,19 +40,19 @@ class Found:
         return len(self.objects) == len(ObjectKind)
 
 
-def list_segments(store: ObjectStore, keys: Keys, folder: str, start_after: str | None = None) -> list[Found]:
+def list_segments(store: ObjectStore, keys: Keys, folder: str, start_after: str | None = None) -> list[ListedSegment]:
     """List the segments under a topic or partition *folder*, including incomplete ones, by partition and base
     offset."""
-    found: dict[SegmentName, Found] = {}
+    found: dict[SegmentName, ListedSegment] = {}
     for info in store.list(folder, start_after=start_after):
         key = keys.parse(info.key)
         if isinstance(key, SegmentObject):
-            found.setdefault(key.name, Found(key.name)).objects[key.kind] = info
+            found.setdefault(key.name, ListedSegment(key.name)).objects[key.kind] = info
     return [found[name] for name in sorted(found)]
 
 
-def row_of(
-    store: ObjectStore, keys: Keys, found: Found, head_entries: Mapping[Uuid, HeadEntry]
+def load_row(
+    store: ObjectStore, keys: Keys, found: ListedSegment, head_entries: Mapping[Uuid, HeadEntry]
 ) -> CatalogSegment | None:
     """Build the row of a committed segment from its head entry, or else from its manifest with one GET.
 
@@ -73,13 +73,13 @@ def _log_bytes(entry: HeadEntry) -> int:
     return entry.size_bytes if entry.stored_bytes is None else entry.stored_bytes
 
 
-def named_row(keys: Keys, name: SegmentName, entry: HeadEntry) -> CatalogSegment:
+def row_from_head(keys: Keys, name: SegmentName, entry: HeadEntry) -> CatalogSegment:
     """Build a row from a head entry alone, for an empty range or a segment that has lost an object."""
     nothing = ObjectInfo(key="", size=0, etag="", modified_ms=0)
     return _from_entry(name, keys.stem(name), entry, nothing, replace(nothing, size=sum(entry.index_sizes)), 0)
 
 
-def committed_row(store: ObjectStore, name: SegmentName, stem: str) -> CatalogSegment | None:
+def fetch_committed_row(store: ObjectStore, name: SegmentName, stem: str) -> CatalogSegment | None:
     """Build one segment's row without a listing. Return None if any of its objects is missing."""
     try:
         log_info, indexes = store.head(stem + ObjectKind.LOG), store.head(stem + ObjectKind.INDEXES)
@@ -101,7 +101,7 @@ def _from_manifest(
         return info, raw, manifest
 
     try:
-        info, raw, manifest = reread(read)
+        info, raw, manifest = retry_if_corrupt(read)
     except NotFound:
         return None
     except CorruptFile as error:
@@ -188,7 +188,7 @@ def layout_of(sizes: Iterable[int]) -> IndexLayout:
     )
 
 
-def entry_of(segment: CatalogSegment) -> HeadEntry:
+def to_head_entry(segment: CatalogSegment) -> HeadEntry:
     remote = segment.remote
     sizes = tuple(part.length for part in remote.layout.parts()) if remote.size_bytes else ()
     return HeadEntry(

@@ -13,11 +13,11 @@ from tierd.config.topic import DAY_MS
 from tierd.remote.errors import ClaimLost
 from tierd.storage.view import PartitionView
 from tierd.tiering.lifecycle import CopyState
-from tierd.tiering.losses import faults, faults_of, list_objects
-from tierd.tiering.recommit import commit_again, lacks_only_manifest
+from tierd.tiering.losses import fetch_faults, find_faults, list_objects
+from tierd.tiering.recommit import lacks_only_manifest, rewrite_manifest
 from tierd.tiering.rows import CatalogSegment
-from tierd.tiering.state import TierState
-from tierd.tiering.suspects import Suspects
+from tierd.tiering.state import TiererContext
+from tierd.tiering.suspects import ContentChecker
 
 log = logging.getLogger(__name__)
 
@@ -25,10 +25,10 @@ log = logging.getLogger(__name__)
 class IntegrityChecker:
     """Runs on the event loop; requests run in threads. The checks raise RemoteUnavailable."""
 
-    def __init__(self, context: TierState, schedule_upload: Callable[[PartitionId], None]) -> None:
+    def __init__(self, context: TiererContext, schedule_upload: Callable[[PartitionId], None]) -> None:
         self._context = context
         self._schedule_upload = schedule_upload
-        self._suspects = Suspects(context)
+        self._suspects = ContentChecker(context)
         self._reported_keys: set[str] = set()
         self._checked_ms: dict[PartitionId, int] = {}
         """Monotonic time of the last check of all segments of each partition."""
@@ -55,7 +55,7 @@ class IntegrityChecker:
         checked_ms = self._checked_ms.get(view.id)
         if checked_ms is None or now_ms - checked_ms >= DAY_MS:
             await self.check_partition(view)
-            await self._suspects.look(view.id)
+            await self._suspects.check_suspects(view.id)
             self._checked_ms[view.id] = now_ms
 
     async def check_partition(self, view: PartitionView) -> None:
@@ -68,7 +68,7 @@ class IntegrityChecker:
             return
         context, stop = self._context, max(row.remote.next_base for row in rows)
         listed = await context.blocking(lambda: list_objects(context.bucket.store, context.bucket.keys, rows))
-        found = faults_of(rows, listed)
+        found = find_faults(rows, listed)
         local = [row for row in rows if row.remote.next_base > view.local_start and row.remote.segment_id not in found]
         await self._suspects.check_new_etags(local, listed)
         current_ids = context.catalog.ids_in(view.id, rows[0].remote.base, stop)
@@ -76,23 +76,23 @@ class IntegrityChecker:
         for row in checked:
             if (fault := found.get(row.remote.segment_id)) and await self.repair_manifest(view, row, fault):
                 del found[row.remote.segment_id]
-        if context.losses.note(view.id, str(view.name), checked, found):
-            context.tell(view.id)
+        if context.losses.record_listing(view.id, str(view.name), checked, found):
+            context.notify_broker(view.id)
 
     async def find_faults(self, part: PartitionId, rows: Sequence[CatalogSegment]) -> dict[Uuid, str]:
         """Return the fault of each missing or corrupt segment. For dry runs: nothing is recorded or repaired."""
         losses, bucket = self._context.losses, self._context.bucket
-        corrupt = {loss.segment_id: loss.why for loss in losses.of(part) if losses.is_damaged(loss.segment_id)}
-        return corrupt | await self._context.blocking(lambda: faults(bucket.store, bucket.keys, rows))
+        corrupt = {loss.segment_id: loss.why for loss in losses.of(part) if losses.is_corrupt(loss.segment_id)}
+        return corrupt | await self._context.blocking(lambda: fetch_faults(bucket.store, bucket.keys, rows))
 
     async def repair_manifest(self, view: PartitionView, row: CatalogSegment, fault: str) -> bool:
         """Rewrite the segment's manifest if nothing else is wrong with it. Return whether it is intact now."""
-        context, is_corrupt = self._context, self._context.losses.is_damaged(row.remote.segment_id)
+        context, is_corrupt = self._context, self._context.losses.is_corrupt(row.remote.segment_id)
         if not context.held or is_corrupt or not lacks_only_manifest(row, fault, view):
             return False
         fields = {"partition": str(view.name), "base": row.remote.base}
         try:
-            await context.blocking(lambda: commit_again(context, row))
+            await context.blocking(lambda: rewrite_manifest(context, row))
         except ClaimLost as lost:
             context.ownership.mark_fenced(view.id, str(lost))
             return False
@@ -107,6 +107,6 @@ class IntegrityChecker:
         if not self._context.losses.of(part):
             return
         rows = self._context.catalog.segments(part, CopyState.COPY_FINISHED)
-        if self._context.losses.mended(part, [row for row in rows if row.released_ms is not None]):
-            self._context.tell(part)
+        if self._context.losses.clear(part, [row for row in rows if row.released_ms is not None]):
+            self._context.notify_broker(part)
         self._schedule_upload(part)

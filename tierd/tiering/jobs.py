@@ -49,7 +49,7 @@ class MonotonicScheduler(AsyncIOScheduler):  # type: ignore[misc]
         return None if wait_s is None else min(wait_s, _MAX_SLEEP_S)
 
 
-class Jobs:
+class PeriodicJobs:
     """Event loop thread only. Runs of one job never overlap.
 
     An error from the bucket is recorded as a failure and the job runs again. Any unexpected error is fatal.
@@ -63,7 +63,7 @@ class Jobs:
         self._failures = failures
         self._scheduler: MonotonicScheduler | None = None
 
-    def begin(self, *jobs: tuple[Job, int]) -> None:
+    def start(self, *jobs: tuple[Job, int]) -> None:
         """Start the jobs. Each is given with its interval in milliseconds."""
         self._scheduler = scheduler = MonotonicScheduler(SystemClock())
         for job, every_ms in jobs:
@@ -79,7 +79,7 @@ class Jobs:
         scheduler.add_listener(self._on_job_error, EVENT_JOB_ERROR)
         scheduler.start()
 
-    def end(self) -> None:
+    def stop(self) -> None:
         if self._scheduler is not None:
             self._scheduler.shutdown(wait=False)
 

@@ -1,7 +1,7 @@
 """Startup checks that every encryption key that segments in the bucket use is still configured."""
 
 from tierd.base.errors import CorruptFile, StartRefused
-from tierd.remote.body import body_of
+from tierd.remote.body import create_chunk_decoder
 from tierd.remote.errors import KeyMissing, NotFound, RequestRefused
 from tierd.remote.keyring import KeyRing
 from tierd.remote.manifest import parse_manifest
@@ -11,7 +11,7 @@ from tierd.tiering.catalog import Catalog
 _SAMPLE_SEGMENTS = 3
 
 
-def check_keys(catalog: Catalog, ring: KeyRing) -> None:
+def require_key_ids(catalog: Catalog, ring: KeyRing) -> None:
     """Raise StartRefused if a key id that segments use is not in the key ring."""
     missing = {key_id: uses for key_id, uses in catalog.key_uses().items() if key_id not in ring.ids}
     if missing:
@@ -22,10 +22,12 @@ def check_keys(catalog: Catalog, ring: KeyRing) -> None:
         )
 
 
-def try_keys(catalog: Catalog, bucket: Bucket) -> None:
+def require_keys_decrypt(catalog: Catalog, bucket: Bucket) -> None:
     """Raise StartRefused if a key decrypts none of a sample of its segments. Blocking. Raises RemoteUnavailable."""
     for key_id in sorted(bucket.ring.ids):
-        tried = [_can_decrypt(bucket, row.remote.manifest_key) for row in catalog.under_key(key_id, _SAMPLE_SEGMENTS)]
+        tried = [
+            _can_decrypt(bucket, row.remote.manifest_key) for row in catalog.segments_with_key(key_id, _SAMPLE_SEGMENTS)
+        ]
         if False in tried and True not in tried:
             raise StartRefused(
                 f"remote.encryption.key.files: key {key_id!r} does not decrypt the segments that were written with "
@@ -36,7 +38,7 @@ def try_keys(catalog: Catalog, bucket: Bucket) -> None:
 def _can_decrypt(bucket: Bucket, key: str) -> bool | None:
     """Return None if the manifest cannot be read."""
     try:
-        body_of(parse_manifest(bucket.store.get(key), key), bucket.ring, key)
+        create_chunk_decoder(parse_manifest(bucket.store.get(key), key), bucket.ring, key)
     except KeyMissing:
         return False
     except (NotFound, RequestRefused, CorruptFile):

@@ -9,7 +9,7 @@ _GRACE_MS = 5_000
 """The broker deletes files slightly after they are due."""
 
 
-class Leaving:
+class PendingFileDeletes:
     """The bytes in each data directory that belong to deleted segments and wait for `file.delete.delay.ms`."""
 
     def __init__(self, clock: Clock) -> None:

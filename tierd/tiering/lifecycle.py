@@ -20,7 +20,7 @@ class CopyState(IntEnum):
     DELETE_FINISHED = 3
 
 
-NEXT: dict[CopyState, frozenset[CopyState]] = {
+TRANSITIONS: dict[CopyState, frozenset[CopyState]] = {
     CopyState.COPY_STARTED: frozenset({CopyState.COPY_FINISHED, CopyState.DELETE_STARTED}),
     CopyState.COPY_FINISHED: frozenset({CopyState.DELETE_STARTED}),
     CopyState.DELETE_STARTED: frozenset({CopyState.DELETE_FINISHED}),
@@ -32,10 +32,10 @@ class IllegalTransition(TierdError):
     """Indicates a bug in tierd. The catalog is left unchanged."""
 
 
-def may_become(old: CopyState, new: CopyState) -> bool:
-    return new is old or new in NEXT[old]  # a retry may repeat a transition
+def is_valid_transition(old: CopyState, new: CopyState) -> bool:
+    return new is old or new in TRANSITIONS[old]  # a retry may repeat a transition
 
 
-def check(segment: str, old: CopyState, new: CopyState) -> None:
-    if not may_become(old, new):
+def check_transition(segment: str, old: CopyState, new: CopyState) -> None:
+    if not is_valid_transition(old, new):
         raise IllegalTransition(f"{segment}: illegal state transition from {old.name} to {new.name}")

@@ -15,14 +15,14 @@ from tierd.base.clock import Clock
 from tierd.base.errors import RemoteUnavailable, StartRefused, TierdError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.ipc.calls import Reply, Request
-from tierd.ipc.child import STOP_S, Child
+from tierd.ipc.child import STOP_TIMEOUT_S, ChildProcess
 from tierd.remote.view import Claim, ClaimState, RemotePartition, RemoteStatus
-from tierd.storage.view import FileSpan, LogSlice, PartitionView, Seed, TimestampOffset
+from tierd.storage.view import FileSpan, LogSeed, LogSlice, PartitionView, TimestampOffset
 from tierd.tiering import messages as m
-from tierd.tiering.heartbeat import Heartbeat, Patience
+from tierd.tiering.heartbeat import Heartbeat, HeartbeatTimeouts
 from tierd.tiering.options import TiererOptions, TopicState
-from tierd.tiering.told import Told
-from tierd.tiering.verbs import Report, VerbResult
+from tierd.tiering.told import LocalStateCache
+from tierd.tiering.verbs import CommandResult, ProgressCallback
 
 log = logging.getLogger(__name__)
 
@@ -42,7 +42,7 @@ class Session(Protocol[Opened_co]):
     async def status(self) -> dict[PartitionId, RemoteStatus]: ...
 
 
-class TierLink:
+class TiererClient:
     """Implements the broker's `RemoteTier`, where its methods are documented. Keeps a tierer running until `close`."""
 
     def __init__(
@@ -51,18 +51,18 @@ class TierLink:
         clock: Clock,
         *,
         command: Sequence[str] = COMMAND,
-        patience: Patience | None = None,
+        patience: HeartbeatTimeouts | None = None,
     ) -> None:
         self._options = options
         self.running = asyncio.Event()
         """Set while a tierer is open."""
-        self._child = Child("the tierer", command, clock, RemoteUnavailable, self.running.clear)
+        self._child = ChildProcess("the tierer", command, clock, RemoteUnavailable, self.running.clear)
         self.rpc = self._child.rpc
-        self.heart = Heartbeat(lambda: self.rpc.call(m.Ping()), self._child.kill, patience or Patience())
+        self.heartbeat = Heartbeat(lambda: self.rpc.call(m.Ping()), self._child.kill, patience or HeartbeatTimeouts())
         self.restarts = 0
         self.claim = Claim(state=ClaimState.NONE, epoch=0, detail="this mode does not claim the bucket")
         self.remotes: dict[PartitionId, RemotePartition] = {}
-        self.local_state: Told | None = None
+        self.local_state: LocalStateCache | None = None
         """Present only in own mode; in the other modes, none of the broker's own logs are uploaded."""
         self.stale_reason: str | None = None
         """Why `remotes` may be out of date, as reported by the bucket poller."""
@@ -74,7 +74,7 @@ class TierLink:
     async def start(self, session: Session[Reply]) -> Reply:
         """Start the first tierer and return the result of opening it. Raises StartRefused or RemoteUnavailable."""
         self._session = session
-        self._tasks.append(asyncio.create_task(self.heart.run()))
+        self._tasks.append(asyncio.create_task(self.heartbeat.run()))
         try:
             opened = await self._start_process(session)
         except TierdError as error:
@@ -138,10 +138,12 @@ class TierLink:
         await asyncio.gather(*self._tasks, return_exceptions=True)
         if not self._child.exited.is_set():
             try:
-                async with asyncio.timeout(STOP_S):
+                async with asyncio.timeout(STOP_TIMEOUT_S):
                     await self.rpc.call(m.Stop())
             except (TimeoutError, TierdError) as error:
-                log.warning("the tierer did not stop in time: %s", str(error) or f"no reply within {STOP_S:.0f} s")
+                log.warning(
+                    "the tierer did not stop in time: %s", str(error) or f"no reply within {STOP_TIMEOUT_S:.0f} s"
+                )
             self._child.disconnect()
         await self._child.reap()
         self.rpc.stop_serving()
@@ -160,9 +162,9 @@ class TierLink:
         return self.local_state is None
 
     @property
-    def trouble(self) -> str | None:
+    def problem(self) -> str | None:
         """A description of the current problem with the tierer or the bucket, or None."""
-        problem = self.heart.trouble if self.ready else "the tierer is restarting"
+        problem = self.heartbeat.problem if self.ready else "the tierer is restarting"
         return problem or self.stale_reason or self._subscription_error
 
     # --- calls -------------------------------------------------------------------------------------------------------
@@ -173,11 +175,11 @@ class TierLink:
 
     async def call_if_responsive(self, request: Request[Reply]) -> Reply:
         """Like `call`, but fail at once if the tierer has stopped answering heartbeats."""
-        if self.ready and self.heart.silence is not None:
-            raise RemoteUnavailable(self.heart.silence)
+        if self.ready and self.heartbeat.unresponsive_reason is not None:
+            raise RemoteUnavailable(self.heartbeat.unresponsive_reason)
         return await self.call(request)
 
-    async def run_command(self, request: m.Copy | m.Evict | m.RotateKeys, report: Report) -> VerbResult:
+    async def run_command(self, request: m.Copy | m.Evict | m.RotateKeys, report: ProgressCallback) -> CommandResult:
         """Like `call`, but pass the command's progress to *report*."""
         self._require_ready()
         return await self.rpc.stream(request, report)
@@ -215,7 +217,7 @@ class TierLink:
     async def largest_timestamp(self, part: PartitionId, *, start: int, stop: int) -> TimestampOffset | None:
         return await self.call_if_responsive(m.FindLargestTimestamp(part, start, stop))
 
-    async def seed(self, part: PartitionId) -> Seed:
+    async def seed(self, part: PartitionId) -> LogSeed:
         return await self.call(m.GetProducerState(part))
 
     async def publish_head(self, part: PartitionId) -> None:

@@ -5,24 +5,24 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tierd.base.errors import CorruptFile
-from tierd.remote.chunks import ChunkIndex, plain_chunks, sealed_chunks, variable_chunks
+from tierd.remote.chunks import ChunkIndex, encrypted_chunks, plain_chunks, variable_chunks
 from tierd.remote.crc import crc32c
-from tierd.remote.transform import SEAL_BYTES
+from tierd.remote.transform import ENCRYPTION_OVERHEAD_BYTES
 from tierd.tiering.object_upload import ObjectUpload
-from tierd.tiering.storing import Storing
-from tierd.tiering.walk import SegmentWalker
+from tierd.tiering.storing import StorageEncoding
+from tierd.tiering.walk import BatchValidator
 
 STEP_BYTES = 1024 * 1024
 """Bytes read at a time. They stay in the CPU cache for both the batch CRCs and the object CRC."""
 
 
 @dataclass(slots=True)
-class LogReading:
+class ValidatingLogReader:
     """Reads a closed segment sequentially and validates its batches. Not thread-safe."""
 
     path: Path
     size_bytes: int
-    walker: SegmentWalker
+    walker: BatchValidator
 
     def read(self, fd: int, into: memoryview, position: int) -> int:
         """Fill *into*, validate its batches and return its CRC-32C. Raises CorruptFile."""
@@ -37,35 +37,35 @@ class LogReading:
         return crc
 
 
-def send_log(fd: int, reader: LogReading, upload: ObjectUpload, encoding: Storing) -> ChunkIndex:
+def send_log(fd: int, reader: ValidatingLogReader, upload: ObjectUpload, encoding: StorageEncoding) -> ChunkIndex:
     """Read the whole file into *upload*, which the caller then finishes. Raises CorruptFile."""
     if encoding.transform.nothing:
         return _send_plain(fd, reader, upload)
     return _send_chunks(fd, reader, upload, encoding)
 
 
-def _send_plain(fd: int, reader: LogReading, upload: ObjectUpload) -> ChunkIndex:
+def _send_plain(fd: int, reader: ValidatingLogReader, upload: ObjectUpload) -> ChunkIndex:
     part_bytes = upload.buffers.part_bytes
     if reader.size_bytes > part_bytes:
         upload.begin()
     for position in range(0, reader.size_bytes, part_bytes):
-        upload.check_going()
-        buffer = upload.buffers.take()
+        upload.check_cancelled()
+        buffer = upload.buffers.acquire()
         length = min(part_bytes, reader.size_bytes - position)
-        upload.part(buffer, length, reader.read(fd, buffer[:length], position))
+        upload.add_part(buffer, length, reader.read(fd, buffer[:length], position))
     reader.walker.finish()
     upload.close()
     return plain_chunks(reader.size_bytes)
 
 
-def _send_chunks(fd: int, reader: LogReading, upload: ObjectUpload, encoding: Storing) -> ChunkIndex:
+def _send_chunks(fd: int, reader: ValidatingLogReader, upload: ObjectUpload, encoding: StorageEncoding) -> ChunkIndex:
     """Compress or encrypt chunk by chunk. Chunk boundaries are independent of part boundaries."""
     size_bytes, chunk_bytes = reader.size_bytes, encoding.chunk_bytes
     chunk = memoryview(bytearray(min(chunk_bytes, size_bytes)))
     writer = _PartWriter(upload)
     sizes = []
     for position in range(0, size_bytes, chunk_bytes):
-        upload.check_going()
+        upload.check_cancelled()
         piece = chunk[: size_bytes - position]
         reader.read(fd, piece, position)
         stored = encoding.transform.store(piece)
@@ -76,7 +76,7 @@ def _send_chunks(fd: int, reader: LogReading, upload: ObjectUpload, encoding: St
     upload.close()
     if encoding.transform.compressed:
         return variable_chunks(size_bytes, chunk_bytes, tuple(sizes))
-    return sealed_chunks(size_bytes, chunk_bytes, SEAL_BYTES)
+    return encrypted_chunks(size_bytes, chunk_bytes, ENCRYPTION_OVERHEAD_BYTES)
 
 
 class _PartWriter:
@@ -91,7 +91,7 @@ class _PartWriter:
     def add(self, data: memoryview) -> None:
         while data:
             if self._buffer is None:
-                self._buffer = self._upload.buffers.take()
+                self._buffer = self._upload.buffers.acquire()
             fits = data[: self._part_bytes - self._filled]
             self._buffer[self._filled : self._filled + len(fits)] = fits
             self._filled += len(fits)
@@ -103,4 +103,4 @@ class _PartWriter:
         if self._buffer is not None:
             buffer, length = self._buffer, self._filled
             self._buffer, self._filled = None, 0
-            self._upload.part(buffer, length, crc32c(buffer[:length]))
+            self._upload.add_part(buffer, length, crc32c(buffer[:length]))

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Iterator
 
-from tierd.base.spans import Span, runs
+from tierd.base.spans import Span, merge_spans
 from tierd.remote.heads import ALL_OFFSETS, Head
 from tierd.storage.inspection import SegmentFiles, measure_segment
 from tierd.storage.view import PartitionView
@@ -20,7 +20,7 @@ def compute_lost(
     listed = {entry.segment_id for entry in old.entries} if old else set()
     added = (row for row in rows if row.remote.segment_id not in listed)
     local = () if view is None else (*view.lost, *_find_truncated(view, added))
-    return tuple(span for span in runs([*(old.lost if old else ()), *local]) if span[1] > log_start)
+    return tuple(span for span in merge_spans([*(old.lost if old else ()), *local]) if span[1] > log_start)
 
 
 def _find_truncated(view: PartitionView, rows: Iterable[CatalogSegment]) -> Iterator[Span]:

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from itertools import takewhile
 
 from tierd.base.ids import PartitionId, Uuid
-from tierd.base.logs import Doubling
+from tierd.base.logs import FailureLogThrottle
 from tierd.remote.keys import Keys, ObjectKind
 from tierd.remote.store import ObjectInfo, ObjectStore
 from tierd.tiering.catalog import Catalog
@@ -24,7 +24,7 @@ _KEY, _DAMAGED = "lost", "damaged"
 
 
 @dataclass(frozen=True, slots=True)
-class Loss:
+class LostSegment:
     segment_id: Uuid
     base: int
     next_base: int
@@ -32,11 +32,11 @@ class Loss:
     why: str
 
 
-class Losses:
+class LostSegments:
     def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog
-        self._lost: dict[PartitionId, dict[Uuid, Loss]] = {}
-        self._log_throttle = Doubling()
+        self._lost: dict[PartitionId, dict[Uuid, LostSegment]] = {}
+        self._log_throttle = FailureLogThrottle()
         self._corrupt: dict[Uuid, str] = {
             Uuid.parse(segment_id): why for segment_id, why in json.loads(catalog.get(_DAMAGED) or "{}").items()
         }
@@ -50,14 +50,16 @@ class Losses:
             if why is not None:
                 self._add(row, why)
 
-    def of(self, part: PartitionId) -> list[Loss]:
+    def of(self, part: PartitionId) -> list[LostSegment]:
         """Return the partition's lost segments in offset order."""
         return sorted(self._lost.get(part, {}).values(), key=lambda loss: loss.base)
 
     def ranges(self, part: PartitionId) -> tuple[tuple[int, int], ...]:
         return tuple((loss.base, loss.next_base) for loss in self.of(part))
 
-    def note(self, part: PartitionId, name: str, checked: Iterable[CatalogSegment], faults: Mapping[Uuid, str]) -> bool:
+    def record_listing(
+        self, part: PartitionId, name: str, checked: Iterable[CatalogSegment], faults: Mapping[Uuid, str]
+    ) -> bool:
         """Record the *faults* that a listing found among the *checked* segments. Return whether anything changed.
 
         A loss is logged the 1st, 2nd, 4th, 8th, ... time that it is found.
@@ -78,19 +80,19 @@ class Losses:
             self._save()
         return changed
 
-    def read(self, part: PartitionId, name: str, row: CatalogSegment, why: str | None) -> bool:
+    def record_content_check(self, part: PartitionId, name: str, row: CatalogSegment, why: str | None) -> bool:
         """Record the result of reading a whole segment; *why* is None if it is intact. Return whether anything
         changed."""
         if why is None:
             self._corrupt.pop(row.remote.segment_id, None)
         else:
             self._corrupt[row.remote.segment_id] = why
-        return self.note(part, name, [row], {})
+        return self.record_listing(part, name, [row], {})
 
-    def is_damaged(self, segment_id: Uuid) -> bool:
+    def is_corrupt(self, segment_id: Uuid) -> bool:
         return segment_id in self._corrupt
 
-    def mended(self, part: PartitionId, rows: Iterable[CatalogSegment]) -> bool:
+    def clear(self, part: PartitionId, rows: Iterable[CatalogSegment]) -> bool:
         """Stop tracking *rows*, which were replaced or are no longer needed. Return whether any of them was lost."""
         before = self.of(part)
         for row in rows:
@@ -102,7 +104,7 @@ class Losses:
 
     def _add(self, row: CatalogSegment, why: str) -> None:
         remote = row.remote
-        loss = Loss(remote.segment_id, remote.base, remote.next_base, remote.size_bytes, why)
+        loss = LostSegment(remote.segment_id, remote.base, remote.next_base, remote.size_bytes, why)
         self._lost.setdefault(remote.part, {})[remote.segment_id] = loss
 
     def _drop(self, part: PartitionId, segment_id: Uuid) -> None:
@@ -116,9 +118,9 @@ class Losses:
         self._catalog.put(_KEY, json.dumps({str(loss.segment_id): loss.why for loss in losses}))
 
 
-def faults(store: ObjectStore, keys: Keys, rows: Sequence[CatalogSegment]) -> dict[Uuid, str]:
+def fetch_faults(store: ObjectStore, keys: Keys, rows: Sequence[CatalogSegment]) -> dict[Uuid, str]:
     """List the objects of *rows* and return the fault of each incomplete segment. See `list_objects`."""
-    return faults_of(rows, list_objects(store, keys, rows))
+    return find_faults(rows, list_objects(store, keys, rows))
 
 
 def list_objects(store: ObjectStore, keys: Keys, rows: Sequence[CatalogSegment]) -> list[ObjectInfo]:
@@ -133,17 +135,17 @@ def list_objects(store: ObjectStore, keys: Keys, rows: Sequence[CatalogSegment])
     return list(takewhile(lambda info: info.key[: len(end)] <= end, listed))
 
 
-def faults_of(rows: Iterable[CatalogSegment], listed: Iterable[ObjectInfo]) -> dict[Uuid, str]:
+def find_faults(rows: Iterable[CatalogSegment], listed: Iterable[ObjectInfo]) -> dict[Uuid, str]:
     sizes = {info.key: info.size for info in listed}
-    found = {row.remote.segment_id: fault(row, sizes) for row in rows if row.remote.size_bytes}
+    found = {row.remote.segment_id: describe_fault(row, sizes) for row in rows if row.remote.size_bytes}
     return {segment_id: why for segment_id, why in found.items() if why is not None}
 
 
-def gone(key: str) -> str:
+def describe_missing(key: str) -> str:
     return f"{key} is missing from the bucket"
 
 
-def fault(row: CatalogSegment, sizes: Mapping[str, int]) -> str | None:
+def describe_fault(row: CatalogSegment, sizes: Mapping[str, int]) -> str | None:
     """Compare the segment's objects with the listed *sizes*. Return None if they match."""
     wanted = {
         ObjectKind.LOG: row.remote.log_bytes,
@@ -153,7 +155,7 @@ def fault(row: CatalogSegment, sizes: Mapping[str, int]) -> str | None:
     for kind, size in wanted.items():
         key = row.remote.stem + kind
         if key not in sizes:
-            return gone(key)
+            return describe_missing(key)
         if sizes[key] != size and (size or kind is not ObjectKind.MANIFEST):
             return f"{key} has {sizes[key]} bytes, but {size} were uploaded"
     return None

@@ -11,17 +11,17 @@ from tierd.remote.failures import Failure
 from tierd.remote.keys import Series
 from tierd.remote.nodes import NodeReport
 from tierd.remote.view import ArchivedTopic, Claim, RemotePartition, RemoteStatus
-from tierd.storage.view import AbortedTxn, FollowedPartition, PartitionView, Seed, TimestampOffset
+from tierd.storage.view import AbortedTxn, FollowedPartition, LogSeed, PartitionView, TimestampOffset
 from tierd.tiering.gaps import GapRow
 from tierd.tiering.options import OpenReport, OpenRequest, TiererOptions, TopicState
-from tierd.tiering.outlook import Outlook
-from tierd.tiering.pausing import Pause, Paused
+from tierd.tiering.outlook import RetentionPreview
+from tierd.tiering.pausing import Pause, PauseResult
 from tierd.tiering.refusals import RefusedDelete
 from tierd.tiering.sweep import SweepResult
 from tierd.tiering.usage import StoredRow, UsageRow
-from tierd.tiering.verbs import KeyUse, VerbProgress, VerbResult
-from tierd.tiering.watching.values import Ends
-from tierd.tiering.why import Why
+from tierd.tiering.verbs import CommandProgress, CommandResult, KeyUsage
+from tierd.tiering.watching.values import EndOffsets
+from tierd.tiering.why import Explanation
 
 
 # --- process lifecycle (all modes) -----------------------------------------------------------------------------------
@@ -43,13 +43,13 @@ class Reconfigure(Request[None]):
 class Health:
     """The reply to Ping. The defaults describe a healthy tierer, or one that is not configured yet."""
 
-    bucket_silent_ms: int = 0
+    bucket_unresponsive_ms: int = 0
     """Time since the first failed bucket request, if none has succeeded since."""
     oldest_call_ms: int = 0
     """Age of the oldest bucket request in flight."""
     paused: bool = False
     """Uploads are suspended by `tierd pause`."""
-    hindrances: tuple[str, ...] = ()
+    blocking_conditions: tuple[str, ...] = ()
     """Watch mode: conditions, other than bucket errors, that prevent pinning or uploading."""
     pinned_bytes: int = 0
     """Watch mode: size of the segments that Kafka has deleted and that are not uploaded yet."""
@@ -159,7 +159,7 @@ class CheckTopicName(Request[str | None]):
 
 
 @dataclass(frozen=True)
-class Copy(StreamingRequest[VerbResult, VerbProgress]):
+class Copy(StreamingRequest[CommandResult, CommandProgress]):
     """`tierd copy`. For `--roll`, the broker first rolls and flushes its logs and sends their new state."""
 
     wait: bool = True
@@ -167,19 +167,19 @@ class Copy(StreamingRequest[VerbResult, VerbProgress]):
 
 
 @dataclass(frozen=True)
-class PlanCopy(Request[VerbResult]):
+class PlanCopy(Request[CommandResult]):
     """`tierd copy --dry-run`. With *roll*, treat the active segments, as last reported, as closed."""
 
     roll: bool = False
 
 
 @dataclass(frozen=True)
-class ListKeys(Request[tuple[KeyUse, ...]]):
+class ListKeys(Request[tuple[KeyUsage, ...]]):
     """`tierd keys list`."""
 
 
 @dataclass(frozen=True)
-class RotateKeys(StreamingRequest[VerbResult, VerbProgress]):
+class RotateKeys(StreamingRequest[CommandResult, CommandProgress]):
     """`tierd keys rotate`."""
 
     dry: bool = False
@@ -224,7 +224,7 @@ class AcceptGap(Request[tuple[GapRow, ...]]):
 
 
 @dataclass(frozen=True)
-class SetPause(Request[Paused]):
+class SetPause(Request[PauseResult]):
     """`tierd pause`, or `tierd resume` if *pause* is None."""
 
     pause: Pause | None
@@ -232,15 +232,15 @@ class SetPause(Request[Paused]):
 
 
 @dataclass(frozen=True)
-class RetentionPreview:
-    trouble: str | None
+class RetentionPreviews:
+    blocking_reason: str | None
     """The reason why evictions and deletes are suspended, if they are."""
-    outlooks: tuple[Outlook, ...]
+    previews: tuple[RetentionPreview, ...]
     """Only the partitions in which a segment expires or is held back."""
 
 
 @dataclass(frozen=True)
-class PreviewRetention(Request[RetentionPreview]):
+class PreviewRetention(Request[RetentionPreviews]):
     """`tierd retention --dry-run`: return what expires in the next *within_ms*, for one topic or all."""
 
     within_ms: int
@@ -251,11 +251,11 @@ class PreviewRetention(Request[RetentionPreview]):
 class Explanations:
     """A field is None if the partition has no such segment."""
 
-    copy: Why | None
+    copy: Explanation | None
     """Why the next segment has not been uploaded."""
-    local: Why | None
+    local: Explanation | None
     """Why the oldest local segment has not been evicted."""
-    remote: Why | None
+    remote: Explanation | None
     """Why the oldest remote segment has not been deleted."""
 
 
@@ -290,14 +290,14 @@ class TopicChanged(Notification):
 
 
 @dataclass(frozen=True)
-class Evict(StreamingRequest[VerbResult, VerbProgress]):
+class Evict(StreamingRequest[CommandResult, CommandProgress]):
     """`tierd evict`."""
 
     dry: bool = False
 
 
 @dataclass(frozen=True)
-class GetProducerState(Request[Seed]):
+class GetProducerState(Request[LogSeed]):
     """Return the producer snapshot and the leader epochs at the end of the remote log."""
 
     part: PartitionId
@@ -387,7 +387,7 @@ class OpenArchive(Request[tuple[ArchivedTopic, ...]]):
 class TopicChanges:
     changed: tuple[ArchivedTopic, ...]
     removed: tuple[Uuid, ...]
-    trouble: str | None
+    stale_reason: str | None
     """The reason why the topics may be out of date."""
 
 
@@ -438,4 +438,4 @@ class SetTailedPartitions(Notification):
 class EndOffsetsChanged(Notification):
     """A compact update for replicas of which only the end offsets have changed."""
 
-    ends: dict[PartitionId, Ends]
+    ends: dict[PartitionId, EndOffsets]

@@ -11,37 +11,37 @@ import asyncio
 from dataclasses import replace
 
 from tierd.config.state_files import CACHE, COPIES
-from tierd.remote.keyring import load_ring
+from tierd.remote.keyring import load_key_ring
 from tierd.remote.open import Bucket
 from tierd.remote.readonly import ReadOnlyStore
-from tierd.tiering.archive.keeper import Keeper
+from tierd.tiering.archive.keeper import BucketPoller
 from tierd.tiering.archive.process import register_archive_handlers, register_poller_handlers
-from tierd.tiering.archive.survey import Survey
+from tierd.tiering.archive.survey import BucketInventory
 from tierd.tiering.equipment import open_catalog, reader_options
 from tierd.tiering.options import TiererOptions
 from tierd.tiering.own_handlers import BrokerProxy, OwnModeHandlers
 from tierd.tiering.process import TiererProcess
 from tierd.tiering.read_handlers import ReadHandlers
 from tierd.tiering.reader import RemoteReader
-from tierd.tiering.tierer import Tierer
+from tierd.tiering.tierer import OwnTierer
 from tierd.tiering.verb_answers import register_uploader_handlers
-from tierd.tiering.watching.beside import beside
+from tierd.tiering.watching.beside import open_broker_access
 from tierd.tiering.watching.process import WatchModeHandlers
 from tierd.tiering.watching.tierer import WatchTierer
 
 
 async def assemble_own_mode(process: TiererProcess, options: TiererOptions) -> None:
-    ring = load_ring(options.remote.encryption.key_files, options.remote.encryption.active)
+    ring = load_key_ring(options.remote.encryption.key_files, options.remote.encryption.active)
     resources = await process.open_resources(options, ring)
     clock, catalog, cache = process.clock, resources.catalog, options.state_dir / CACHE
-    reader = RemoteReader(resources.store, catalog, cache, clock, reader_options(options), ring, catalog.passes)
+    reader = RemoteReader(resources.store, catalog, cache, clock, reader_options(options), ring, catalog.is_known_gap)
     process.cleanup.push_async_callback(reader.close)
     broker = BrokerProxy(process.rpc)
-    tierer = Tierer(
+    tierer = OwnTierer(
         options, clock, resources.bucket, catalog, broker, disk=process.disk, forget=reader.forget, fatal=process.fatal
     )
     process.cleanup.push_async_callback(tierer.close)
-    ReadHandlers(reader, on_corrupt=tierer.report_damage).register(process.rpc)
+    ReadHandlers(reader, on_corrupt=tierer.recheck_object).register(process.rpc)
     register_uploader_handlers(process, tierer)
     OwnModeHandlers(process, tierer).register()
 
@@ -49,22 +49,24 @@ async def assemble_own_mode(process: TiererProcess, options: TiererOptions) -> N
 async def assemble_watch_mode(process: TiererProcess, options: TiererOptions) -> None:
     """The reader and the poller share a catalog of the whole bucket. The uploader has a catalog of its own."""
     assert options.watch is not None
-    ring = load_ring(options.remote.encryption.key_files, options.remote.encryption.active)
+    ring = load_key_ring(options.remote.encryption.key_files, options.remote.encryption.active)
     resources = await process.open_resources(options, ring)
     clock, catalog, cache = process.clock, resources.catalog, options.state_dir / CACHE
     process.cleanup.callback(catalog.close)
     read_only = Bucket(ReadOnlyStore(resources.store), resources.bucket.keys, resources.bucket.url, ring)
-    survey = Survey(read_only, catalog)
+    survey = BucketInventory(read_only, catalog)
     reading = replace(reader_options(options), pass_gaps=True)
-    reader = RemoteReader(read_only.store, catalog, cache, clock, reading, ring, survey.has_passed)
+    reader = RemoteReader(read_only.store, catalog, cache, clock, reading, ring, survey.is_uploaded_past)
     process.cleanup.push_async_callback(reader.close)
-    poller = Keeper(survey, options.remote.refresh_interval_ms, forget=reader.forget, rearranged=reader.rearranged)
+    poller = BucketPoller(
+        survey, options.remote.refresh_interval_ms, forget=reader.forget, rearranged=reader.rearranged
+    )
     tierer = WatchTierer(
         options,
         clock,
         resources.bucket,
         open_catalog(options.state_dir / COPIES),
-        await asyncio.to_thread(beside, options.watch, options.node_id, process.disk, clock),
+        await asyncio.to_thread(open_broker_access, options.watch, options.node_id, process.disk, clock),
         disk=process.disk,
         survey=survey,
         forget=reader.forget,
@@ -79,15 +81,17 @@ async def assemble_watch_mode(process: TiererProcess, options: TiererOptions) ->
 
 
 async def assemble_archive_mode(process: TiererProcess, options: TiererOptions) -> None:
-    ring = load_ring(options.remote.encryption.key_files)
+    ring = load_key_ring(options.remote.encryption.key_files)
     resources = await process.open_resources(options, ring, read_only=True)
     process.cleanup.callback(resources.catalog.close)
     reading = replace(reader_options(options), pass_gaps=True)
     reader = RemoteReader(resources.store, resources.catalog, options.state_dir / CACHE, process.clock, reading, ring)
     process.cleanup.push_async_callback(reader.close)
     process.cleanup.callback(resources.store.close)
-    survey = Survey(resources.bucket, resources.catalog)
-    poller = Keeper(survey, options.remote.refresh_interval_ms, forget=reader.forget, rearranged=reader.rearranged)
+    survey = BucketInventory(resources.bucket, resources.catalog)
+    poller = BucketPoller(
+        survey, options.remote.refresh_interval_ms, forget=reader.forget, rearranged=reader.rearranged
+    )
     ReadHandlers(reader).register(process.rpc)
     register_poller_handlers(process, poller)
     register_archive_handlers(process, poller)

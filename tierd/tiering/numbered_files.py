@@ -19,14 +19,14 @@ from tierd.remote.open import Bucket
 
 log = logging.getLogger(__name__)
 
-NEWEST, HOURS = 10, 48
+KEEP_NEWEST, KEEP_HOURS = 10, 48
 _HOUR_MS = 3_600_000
 _PRUNE_BATCH = 20
 """Obsolete files are deleted once there are this many."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class Written:
+class BackupFile:
     """Ordered from oldest to newest."""
 
     epoch: int
@@ -34,29 +34,29 @@ class Written:
     written_ms: int
 
 
-def superfluous(files: Iterable[Written], now_ms: int) -> list[Written]:
+def select_obsolete(files: Iterable[BackupFile], now_ms: int) -> list[BackupFile]:
     newest_first = sorted(files, reverse=True)
-    kept, hours = set(newest_first[:NEWEST]), set[int]()
+    kept, hours = set(newest_first[:KEEP_NEWEST]), set[int]()
     for file in newest_first:
         hour = file.written_ms // _HOUR_MS
-        if hour not in hours and now_ms - file.written_ms <= HOURS * _HOUR_MS:
+        if hour not in hours and now_ms - file.written_ms <= KEEP_HOURS * _HOUR_MS:
             hours.add(hour)
             kept.add(file)
     return [file for file in newest_first if file not in kept]
 
 
-class NumberedFiles:
+class BackupWriter:
     """Writes one series of backups. Not thread-safe."""
 
     def __init__(self, bucket: Bucket, series: Series, now_ms: Callable[[], int]) -> None:
         self._bucket = bucket
         self._series = series
         self._now_ms = now_ms
-        self._known: list[Written] | None = None
+        self._known: list[BackupFile] | None = None
         self.delete_error: TierdError | None = None
         """Why the last attempt to delete old files failed; None if it succeeded."""
 
-    def keep(self, raw: bytes, epoch: int) -> None:
+    def write(self, raw: bytes, epoch: int) -> None:
         """Write the next file of *epoch* and prune old ones. The caller must have just verified ownership.
 
         Raises PreconditionFailed, RemoteUnavailable.
@@ -71,8 +71,8 @@ class NumberedFiles:
         except BUCKET_ERRORS:
             self._known = None  # the write may have taken effect, so list again before reusing this sequence number
             raise
-        known.append(Written(epoch, sequence, self._now_ms()))
-        obsolete = superfluous(known, self._now_ms())
+        known.append(BackupFile(epoch, sequence, self._now_ms()))
+        obsolete = select_obsolete(known, self._now_ms())
         if len(obsolete) >= _PRUNE_BATCH:
             try:
                 self._delete(obsolete)
@@ -82,7 +82,7 @@ class NumberedFiles:
             else:
                 self.delete_error = None
 
-    def _delete(self, obsolete: Sequence[Written]) -> None:
+    def _delete(self, obsolete: Sequence[BackupFile]) -> None:
         keys = [self._bucket.keys.numbered(self._series, file.epoch, file.sequence) for file in obsolete]
         refused = [outcome for outcome in self._bucket.store.delete(keys) if outcome.refused is not None]
         if refused:
@@ -94,15 +94,15 @@ class NumberedFiles:
         self._known = [file for file in self._known or () if file not in obsolete]
 
 
-def list_files(bucket: Bucket, series: Series) -> list[Written]:
+def list_files(bucket: Bucket, series: Series) -> list[BackupFile]:
     """List the files of a series, oldest first."""
     listed = ((bucket.keys.parse(info.key), info) for info in bucket.store.list(bucket.keys.numbered_folder(series)))
     return sorted(
-        Written(key.epoch, key.sequence, info.modified_ms) for key, info in listed if type(key) is NumberedKey
+        BackupFile(key.epoch, key.sequence, info.modified_ms) for key, info in listed if type(key) is NumberedKey
     )
 
 
-def newest_groups(bucket: Bucket) -> bytes | None:
+def read_groups_backup(bucket: Bucket) -> bytes | None:
     """Return the newest valid backup of group offsets, or None. Raises NewerFormat, RemoteUnavailable."""
     for file in reversed(list_files(bucket, Series.GROUPS)):
         key = bucket.keys.numbered(Series.GROUPS, file.epoch, file.sequence)
@@ -120,7 +120,7 @@ def newest_groups(bucket: Bucket) -> bytes | None:
     return None
 
 
-def newest_access(bucket: Bucket) -> bytes | None:
+def read_access_backup(bucket: Bucket) -> bytes | None:
     """Return the newest backup of ACLs and quotas, or None. Raises CorruptFile, NewerFormat, RemoteUnavailable.
 
     There is no fallback to an older backup, which could grant access that has since been revoked.

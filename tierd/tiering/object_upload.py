@@ -9,7 +9,7 @@ from typing import Any
 
 from tierd.base.errors import TierdError
 from tierd.remote.crc import combine
-from tierd.remote.errors import AccessRefused, BucketMissing, Damaged
+from tierd.remote.errors import AccessRefused, BucketMissing, TransferCorrupted
 from tierd.remote.store import ObjectInfo, ObjectStore, Upload
 from tierd.tiering.buffers import PartBuffers
 
@@ -35,8 +35,8 @@ class ObjectUpload:
     uploads: Executor
     buffers: PartBuffers
     key: str
-    hints: Mapping[str, str]
-    check_going: Callable[[], None]
+    metadata: Mapping[str, str]
+    check_cancelled: Callable[[], None]
     """Called between parts. It raises an exception to cancel the upload."""
     on_bytes: Callable[[int], None]
     size_bytes: int = 0
@@ -49,9 +49,9 @@ class ObjectUpload:
 
     def begin(self) -> None:
         """Start the multipart upload early, when the object is known to have several parts."""
-        self._multipart = self.store.begin_upload(self.key, self.hints, part_bytes=self.buffers.part_bytes)
+        self._multipart = self.store.begin_upload(self.key, self.metadata, part_bytes=self.buffers.part_bytes)
 
-    def part(self, buffer: memoryview, length: int, crc: int) -> None:
+    def add_part(self, buffer: memoryview, length: int, crc: int) -> None:
         """Add *length* bytes from a pooled buffer, which is released once sent. Only the last part may be shorter."""
         self.crc = combine(self.crc, crc, length)
         self.size_bytes += length
@@ -69,7 +69,7 @@ class ObjectUpload:
     def close(self) -> None:
         """Declare that there are no more parts. An object with a single part is now sent with one PUT."""
         if self._first is not None:
-            self.check_going()
+            self.check_cancelled()
             self._single_put = self.uploads.submit(self._put, self._first)
 
     def finish(self) -> ObjectInfo:
@@ -79,9 +79,9 @@ class ObjectUpload:
         else:
             assert self._multipart is not None
             self._wait(0)
-            self.check_going()
+            self.check_cancelled()
             info = self._multipart.complete()
-        compare(info, self.size_bytes, self.crc)
+        check_response(info, self.size_bytes, self.crc)
         return info
 
     def abort(self) -> None:
@@ -95,14 +95,18 @@ class ObjectUpload:
                 self._multipart.abort()
 
     @property
-    def nothing_there(self) -> bool:
+    def stored_nothing(self) -> bool:
         """After `abort`: whether it is certain that no request left data in the bucket."""
         if self._multipart is not None:
             return False
-        return self._single_put is None or self._single_put.cancelled() or refused_at_once(self._single_put.exception())
+        return (
+            self._single_put is None
+            or self._single_put.cancelled()
+            or is_definite_refusal(self._single_put.exception())
+        )
 
     def _put(self, part: _Part) -> ObjectInfo:
-        info = self.store.put(self.key, part.buffer[: part.length], crc32c=part.crc, metadata=self.hints)
+        info = self.store.put(self.key, part.buffer[: part.length], crc32c=part.crc, metadata=self.metadata)
         self._on_sent(part)
         return info
 
@@ -118,7 +122,7 @@ class ObjectUpload:
 
     def _on_sent(self, part: _Part) -> None:
         """Called only on success: the buffer of a failed request is never reused."""
-        self.buffers.give(part.buffer)
+        self.buffers.release(part.buffer)
         self.on_bytes(part.length)
 
     def _wait(self, max_in_flight: int) -> None:
@@ -127,14 +131,14 @@ class ObjectUpload:
             self._in_flight.popleft()
 
 
-def refused_at_once(error: BaseException | None) -> bool:
+def is_definite_refusal(error: BaseException | None) -> bool:
     """Return whether the first attempt of a request was refused, which proves that nothing was stored."""
     return isinstance(error, AccessRefused | BucketMissing) and error.at_once
 
 
-def compare(info: ObjectInfo, size_bytes: int, crc: int) -> None:
+def check_response(info: ObjectInfo, size_bytes: int, crc: int) -> None:
     if info.size != size_bytes or (info.crc32c is not None and info.crc32c != crc):
-        raise Damaged(
+        raise TransferCorrupted(
             f"upload of {info.key} is corrupt: the bucket reports {info.size} bytes with CRC {info.crc32c}, but "
             f"{size_bytes} bytes with CRC {crc} were sent"
         )

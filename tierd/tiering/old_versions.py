@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from tierd.base.ids import PartitionId
 from tierd.remote.keys import HeadKey, Key, Keys, NumberedKey, ObjectKind, PageKey, SegmentObject
 from tierd.remote.store import DeleteOutcome
-from tierd.remote.versions import Version, VersionedStore
-from tierd.tiering.orphans import NOTHING, Guard, Holdings, is_probe
+from tierd.remote.versions import ObjectVersion, VersionedStore
+from tierd.tiering.orphans import UNKNOWN_PARTITION, AgeGuard, PartitionInventory, is_probe
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -24,7 +24,7 @@ class OldVersions:
     """Delete markers. They are removed last, because removing them first would make an old version current again."""
     bytes: int
     why: str
-    goes: bool
+    deletable: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,8 +33,11 @@ class _Verdict:
     why: str
 
 
-def old_versions(
-    keys: Keys, groups: Iterable[Sequence[Version]], holdings: Mapping[PartitionId, Holdings], guard: Guard
+def classify_versions(
+    keys: Keys,
+    groups: Iterable[Sequence[ObjectVersion]],
+    holdings: Mapping[PartitionId, PartitionInventory],
+    guard: AgeGuard,
 ) -> list[OldVersions]:
     """Classify each key's versions, given newest first. *holdings* must cover all partitions of these keys."""
     found = []
@@ -61,15 +64,15 @@ def old_versions(
                 markers=tuple(version.version_id for version in old if version.marker),
                 bytes=sum(version.size for version in data),
                 why=verdict.why,
-                goes=verdict.goes,
+                deletable=verdict.goes,
             )
         )
     return found
 
 
-def _is_old(versions: Sequence[Version], index: int, guard: Guard) -> bool:
+def _is_old(versions: Sequence[ObjectVersion], index: int, guard: AgeGuard) -> bool:
     """Return whether the version has been noncurrent for longer than the age guard."""
-    return guard.old(versions[max(index - 1, 0)].modified_ms)
+    return guard.is_old(versions[max(index - 1, 0)].modified_ms)
 
 
 def _classify_replaced(keys: Keys, name: str, key: Key | None) -> _Verdict:
@@ -80,26 +83,30 @@ def _classify_replaced(keys: Keys, name: str, key: Key | None) -> _Verdict:
     return _Verdict(True, "replaced by a newer version")
 
 
-def _classify_deleted(keys: Keys, name: str, key: Key | None, holdings: Mapping[PartitionId, Holdings]) -> _Verdict:
+def _classify_deleted(
+    keys: Keys, name: str, key: Key | None, holdings: Mapping[PartitionId, PartitionInventory]
+) -> _Verdict:
     ours = _Verdict(True, "deleted by tierd")
     if isinstance(key, PageKey | NumberedKey) or is_probe(keys, name):
         return ours
     if isinstance(key, HeadKey):
-        known = holdings.get(PartitionId(key.topic_id, key.partition), NOTHING)
+        known = holdings.get(PartitionId(key.topic_id, key.partition), UNKNOWN_PARTITION)
         if known.deleted and not known.live:
             return _Verdict(True, "its topic is deleted")
         return _Verdict(False, "a head that another client deleted")
     if not isinstance(key, SegmentObject):
         return _Verdict(False, "deleted by another client")
-    return _classify_deleted_segment(key, holdings.get(PartitionId(key.name.topic_id, key.name.partition), NOTHING))
+    return _classify_deleted_segment(
+        key, holdings.get(PartitionId(key.name.topic_id, key.name.partition), UNKNOWN_PARTITION)
+    )
 
 
-def _classify_deleted_segment(key: SegmentObject, known: Holdings) -> _Verdict:
+def _classify_deleted_segment(key: SegmentObject, known: PartitionInventory) -> _Verdict:
     if key.name.segment_id in known.rows:
         return _Verdict(False, "another client deleted this object of a live segment; restore this version")
     if known.deleted and not known.live:
         return _Verdict(True, "its topic is deleted")
-    if known.needless(key.name.base):
+    if known.is_redundant(key.name.base):
         return _Verdict(True, "deleted by tierd")
     return _Verdict(False, "may be the only copy of its offsets")
 
@@ -107,7 +114,7 @@ def _classify_deleted_segment(key: SegmentObject, known: Holdings) -> _Verdict:
 def purge(store: VersionedStore, batch: Sequence[OldVersions]) -> dict[str, DeleteOutcome]:
     """Permanently delete the deletable versions and return the refusals by key. Idempotent. Raises
     RemoteUnavailable."""
-    deletable = [old for old in batch if old.goes]
+    deletable = [old for old in batch if old.deletable]
     outcomes = store.delete_versions([(old.key, version) for old in deletable for version in old.versions])
     refused = {outcome.key: outcome for outcome in outcomes if outcome.refused is not None}
     markers = [(old.key, marker) for old in deletable if old.key not in refused for marker in old.markers]

@@ -24,17 +24,17 @@ from tierd.remote.keys import HeadKey, TopicFileKey
 from tierd.remote.open import Bucket
 from tierd.remote.owner import OwnerClaim
 from tierd.remote.topics import TopicFile, list_topic_keys, read_topic
-from tierd.tiering.catalog import ARCHIVE, HEADS_MS, HELD_EPOCH, Catalog
+from tierd.tiering.catalog import ARCHIVE_ID, HEADS_MS, HELD_EPOCH, Catalog
 from tierd.tiering.choice import RunStart
-from tierd.tiering.divergence import outside
-from tierd.tiering.intake import Found, list_segments
-from tierd.tiering.keys import try_keys
+from tierd.tiering.divergence import find_diverged
+from tierd.tiering.intake import ListedSegment, list_segments
+from tierd.tiering.keys import require_keys_decrypt
 from tierd.tiering.lifecycle import CopyState
-from tierd.tiering.losses import Losses
+from tierd.tiering.losses import LostSegments
 from tierd.tiering.options import OpenRequest, TopicState
-from tierd.tiering.part_intake import NOTHING_NEW, Faulty, PartIntake, Sorted
+from tierd.tiering.part_intake import NOTHING_NEW, FaultySegment, LoadedPartition, PartitionLoader
 from tierd.tiering.rows import CatalogSegment
-from tierd.tiering.settling import settle
+from tierd.tiering.settling import resolve_interrupted_upload
 from tierd.tiering.whose import check_empty, check_owner, topic_folders
 
 log = logging.getLogger(__name__)
@@ -53,34 +53,34 @@ class ArchiveMissing(WrongBucket):
 
 
 @dataclass(slots=True)
-class Pulse:
+class ResponseTimer:
     """Measures the time since the bucket last responded. Threads reset it and the event loop reads it."""
 
     clock: Clock
-    answered_ms: int = field(init=False)
+    responded_ms: int = field(init=False)
 
     def __post_init__(self) -> None:
-        self.answered_ms = self.clock.monotonic_ms()
+        self.responded_ms = self.clock.monotonic_ms()
 
-    def beat(self) -> None:
-        self.answered_ms = self.clock.monotonic_ms()
+    def reset(self) -> None:
+        self.responded_ms = self.clock.monotonic_ms()
 
     @property
-    def silent_ms(self) -> int:
-        return self.clock.monotonic_ms() - self.answered_ms
+    def elapsed_ms(self) -> int:
+        return self.clock.monotonic_ms() - self.responded_ms
 
 
 @dataclass(frozen=True, slots=True)
-class Surveyed:
+class Reconciliation:
     claims: tuple[OwnerClaim, ...]
-    losers: tuple[CatalogSegment, ...]  # to be deleted once the claim is held
-    outside: tuple[PartitionId, ...] = ()
+    superseded: tuple[CatalogSegment, ...]  # to be deleted once the claim is held
+    diverged: tuple[PartitionId, ...] = ()
     """Partitions whose local log diverges from the bucket. A takeover discards the local records."""
-    newer: tuple[TopicState, ...] = ()
+    newer_topics: tuple[TopicState, ...] = ()
     """Topics whose settings are newer in the bucket than in the registry, which is new or was restored from a
     backup."""
-    faulty: tuple[Faulty, ...] = ()
-    rotten: Mapping[PartitionId, str] = field(default_factory=dict)
+    faulty: tuple[FaultySegment, ...] = ()
+    corrupt_heads: Mapping[PartitionId, str] = field(default_factory=dict)
     """The parse error of each corrupt head. These partitions were loaded from their manifests alone."""
 
     @property
@@ -94,31 +94,31 @@ class Surveyed:
 
 
 @dataclass(slots=True)
-class Survey:
+class BucketReconciler:
     """Loads what the bucket contains into the catalog. Idempotent."""
 
     bucket: Bucket
     catalog: Catalog
     clock: Clock
-    pulse: Pulse
+    timer: ResponseTimer
     settle_ms: int
-    on_part: Callable[[int, int], None] = lambda done, total: None
+    on_progress: Callable[[int, int], None] = lambda done, total: None
     """During a full load, receives the number of finished partitions and the total."""
     _corrupt_heads: dict[PartitionId, str] = field(default_factory=dict)
 
-    def everything(self, archive_id: Uuid | None) -> None:
+    def load_all(self, archive_id: Uuid | None) -> None:
         """Load the whole bucket, regardless of its owner. Raise WrongBucket if it holds another archive."""
         check_archive(read_archive(self.bucket.store, self.bucket.keys), archive_id, self.bucket.url)
         if archive_id is not None:
-            self.catalog.put(ARCHIVE, str(archive_id))
+            self.catalog.put(ARCHIVE_ID, str(archive_id))
         self._load_topics()
         self._load_all_segments(self._read_claims())
 
-    def run(self, request: OpenRequest) -> Surveyed:
+    def run(self, request: OpenRequest) -> Reconciliation:
         """Raise StartRefused if the bucket has another owner or holds another archive. Raises RemoteUnavailable."""
         found = read_archive(self.bucket.store, self.bucket.keys)
-        self.pulse.beat()
-        known = self.catalog.get(ARCHIVE)
+        self.timer.reset()
+        known = self.catalog.get(ARCHIVE_ID)
         try:
             check_archive(found, request.archive_id if known is None else Uuid.parse(known), self.bucket.url)
         except WrongBucket as error:
@@ -133,17 +133,17 @@ class Survey:
         newer = self._load_topics(request.topics if request.claimed is None else (), request.registry_epoch)
         self._corrupt_heads = {}
         parts = self._load_partitions(request, claims)
-        try_keys(self.catalog, self.bucket)
-        superseded = tuple(row for part in parts for row in part.losers)
+        require_keys_decrypt(self.catalog, self.bucket)
+        superseded = tuple(row for part in parts for row in part.superseded)
         self._resolve_interrupted({row.remote.segment_id for row in superseded})
         diverged = () if request.claimed is not None else self._check_divergence(request)
         faulty = tuple(segment for part in parts for segment in part.faulty)
-        return Surveyed(tuple(claims), superseded, diverged, newer, faulty, self._corrupt_heads)
+        return Reconciliation(tuple(claims), superseded, diverged, newer, faulty, self._corrupt_heads)
 
     def _check_divergence(self, request: OpenRequest) -> tuple[PartitionId, ...]:
-        found = outside(self.catalog, request.views)
+        found = find_diverged(self.catalog, request.views)
         names = {view.id: f"{view.name} from offset {found[view.id]}" for view in request.views if view.id in found}
-        if found and request.only_copies:
+        if found and request.is_import:
             raise StartRefused(
                 f"{self.bucket.url} has different records than these directories at the same offsets: "
                 f"{', '.join(names.values())}. Import them under another prefix (--remote), with another --state"
@@ -168,7 +168,7 @@ class Survey:
             check_empty(self.bucket, found, request)
         if found is None:
             found = self._create_archive(offered)
-        self.catalog.put(ARCHIVE, str(found.archive_id))
+        self.catalog.put(ARCHIVE_ID, str(found.archive_id))
 
     def _create_archive(self, offered: str | None) -> Archive:
         """Save the id before writing it, so that the archive is still recognized as ours after a crash in between."""
@@ -179,20 +179,22 @@ class Survey:
         )
 
     def _read_claims(self) -> list[OwnerClaim]:
-        epochs = owner.claimed_epochs(self.bucket.store, self.bucket.keys)
-        self.pulse.beat()
+        epochs = owner.list_claimed_epochs(self.bucket.store, self.bucket.keys)
+        self.timer.reset()
         claims = self._map_parallel(lambda epoch: owner.read_claim(self.bucket.store, self.bucket.keys, epoch), epochs)
         return [claim for claim in claims if claim is not None]
 
     # --- topics and segments-----------------------------------------------------------------------------------------
-    def _load_partitions(self, request: OpenRequest, claims: list[OwnerClaim]) -> list[Sorted]:
+    def _load_partitions(self, request: OpenRequest, claims: list[OwnerClaim]) -> list[LoadedPartition]:
         tiered = [view for view in request.views if view.settings.remote_storage_enable]
         if self._is_last_writer(claims, request):
             parts = self._load_new_segments(claims, {view.id: view.name.topic for view in tiered})
         else:
             parts = self._load_all_segments(claims)
         # This must come last, because a partition's row implies that its remote end offset is known.
-        self.catalog.know_all((view.id, view.name.topic, view.settings.tierd_delete_delay_ms) for view in tiered)
+        self.catalog.ensure_partitions(
+            (view.id, view.name.topic, view.settings.tierd_delete_delay_ms) for view in tiered
+        )
         return parts
 
     def _is_last_writer(self, claims: list[OwnerClaim], request: OpenRequest) -> bool:
@@ -204,7 +206,7 @@ class Survey:
             return False
         heads = self.bucket.store.list(self.bucket.keys.partitions_folder)
         latest = heapq.nlargest(_LATEST_HEADS, heads, key=lambda info: info.modified_ms)
-        self.pulse.beat()
+        self.timer.reset()
         written_ms = int(self.catalog.get(HEADS_MS) or 0)
         return all(self._map_parallel(lambda info: self._is_head_known(info.key, written_ms), latest))
 
@@ -237,7 +239,7 @@ class Survey:
                 deleted_ms=file.deleted_ms,
                 adopted=file.adopted,
             )
-            self.catalog.take_topic(topic)
+            self.catalog.load_topic_file(topic)
             local = registered.get(topic.topic_id)
             if local is not None and self._is_newer(topic, file.epoch, local, registry_epoch):
                 adopted = local.adopted if topic.adopted is None else topic.adopted
@@ -251,7 +253,7 @@ class Survey:
         except CorruptFile as error:
             log.error("a topic file is corrupt; using the registry's settings: %s", error)
             if not isinstance(error, NewerFormat):
-                self.catalog.touch_topic(key.topic_id)
+                self.catalog.mark_topic_dirty(key.topic_id)
             return None
 
     def _is_newer(self, remote: TopicState, epoch: int, local: TopicState, registry_epoch: int | None) -> bool:
@@ -267,19 +269,19 @@ class Survey:
             return False
         return registry_epoch is None or epoch > registry_epoch or not dirty
 
-    def _load_new_segments(self, claims: list[OwnerClaim], tiered: Mapping[PartitionId, str]) -> list[Sorted]:
+    def _load_new_segments(self, claims: list[OwnerClaim], tiered: Mapping[PartitionId, str]) -> list[LoadedPartition]:
         """Load incrementally. This catalog was the last writer, so each partition is listed from its last segment
         on."""
         parts = {**tiered, **{row.part: row.topic for row in self.catalog.partitions()}}
-        lost = Losses(self.catalog)
+        lost = LostSegments(self.catalog)
         interrupted = {row.remote.part for row in self.catalog.in_state(CopyState.COPY_STARTED)}
         return self._map_parallel(
             lambda item: self._load_new_segments_of(*item, claims, lost, item[0] in interrupted), parts.items()
         )
 
     def _load_new_segments_of(
-        self, part: PartitionId, topic: str, claims: list[OwnerClaim], lost: Losses, was_interrupted: bool
-    ) -> Sorted:
+        self, part: PartitionId, topic: str, claims: list[OwnerClaim], lost: LostSegments, was_interrupted: bool
+    ) -> LoadedPartition:
         keys = self.bucket.keys
         folder = keys.partition_folder(topic, part.topic_id, part.partition)
         last = self.catalog.last(part)
@@ -289,19 +291,19 @@ class Survey:
         known = None if last is None or faults or was_interrupted else last.remote.segment_id
         if known is not None and all(segment.name.segment_id == known for segment in listed):
             return NOTHING_NEW  # the common case, which avoids reading all rows
-        return self._loader.take(part, listed, None, _run_starts(claims, part), faults=faults)
+        return self._loader.load(part, listed, None, _run_starts(claims, part), faults=faults)
 
-    def _load_all_segments(self, claims: list[OwnerClaim]) -> list[Sorted]:
+    def _load_all_segments(self, claims: list[OwnerClaim]) -> list[LoadedPartition]:
         """Load every partition folder and head, because another run has written since or the catalog is new."""
         store, keys = self.bucket.store, self.bucket.keys
         log.info("loading the catalog from the whole bucket", extra={"url": self.bucket.url})
         heads = dict(self._map_parallel(self._read_head, list_heads(store, keys)))
         folders = self._map_parallel(lambda folder: list_segments(store, keys, folder), topic_folders(self.bucket))
-        by_part: dict[PartitionId, list[Found]] = {part: [] for part in heads}
+        by_part: dict[PartitionId, list[ListedSegment]] = {part: [] for part in heads}
         for found in (item for folder in folders for item in folder):
             by_part.setdefault(found.part, []).append(found)
         return self._map_parallel(
-            lambda item: self._loader.take(
+            lambda item: self._loader.load(
                 item[0],
                 item[1],
                 heads.get(item[0]),
@@ -309,7 +311,7 @@ class Survey:
                 rotten=item[0] in self._corrupt_heads,
             ),
             by_part.items(),
-            lambda done: self.on_part(done, len(by_part)),
+            lambda done: self.on_progress(done, len(by_part)),
         )
 
     def _read_head(self, key: HeadKey) -> tuple[PartitionId, Head | None]:
@@ -326,8 +328,8 @@ class Survey:
         return part, None if stored is None else stored.head
 
     @property
-    def _loader(self) -> PartIntake:
-        return PartIntake(self.bucket, self.catalog, self._server_ms)
+    def _loader(self) -> PartitionLoader:
+        return PartitionLoader(self.bucket, self.catalog, self._server_ms)
 
     def _server_ms(self) -> int:
         server_ms = self.bucket.store.now_ms()
@@ -337,7 +339,10 @@ class Survey:
         """Resolve the uploads that a crash interrupted, except those known to be committed but *superseded*."""
         started = self.catalog.in_state(CopyState.COPY_STARTED)
         unresolved = [row for row in started if row.remote.segment_id not in superseded]
-        self._map_parallel(lambda row: settle(self.bucket, self.catalog, self.clock, row, self.settle_ms), unresolved)
+        self._map_parallel(
+            lambda row: resolve_interrupted_upload(self.bucket, self.catalog, self.clock, row, self.settle_ms),
+            unresolved,
+        )
 
     def _map_parallel(
         self,
@@ -349,7 +354,7 @@ class Survey:
         results: list[Result] = []
         with ThreadPoolExecutor(_THREADS, "survey") as pool:
             for result in pool.map(work, items):
-                self.pulse.beat()
+                self.timer.reset()
                 results.append(result)
                 on_done(len(results))
         return results

@@ -4,30 +4,30 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from tierd.base.ids import PartitionId, Uuid
-from tierd.config.model import Remote
+from tierd.config.model import RemoteSettings
 from tierd.config.resolve import TopicDefaults
 from tierd.config.topic import DAY_MS
-from tierd.remote.owner import Holder
+from tierd.remote.owner import ClaimHolder
 from tierd.remote.view import Claim, RemotePartition
 from tierd.storage.view import PartitionView
 from tierd.tiering.watching.options import WatchOptions
 
-OWNER_LOOK_MS = 10_000
+OWNER_CHECK_INTERVAL_MS = 10_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TiererOptions:
     """Sent over the socket pair before the first request, so that secrets never appear in argv or the environment."""
 
-    remote: Remote
+    remote: RemoteSettings
     """The `[remote]` section. Its URL is always set."""
     state_dir: Path
     node_id: int = 1
     lock_wait_ms: int = 30_000
     """How long to wait for a previous tierer process to release its lock."""
-    silence_ms: int = 10_000
+    startup_timeout_ms: int = 10_000
     """If the bucket does not respond for this long, startup continues with a pending claim."""
-    owner_interval_ms: int = OWNER_LOOK_MS
+    owner_interval_ms: int = OWNER_CHECK_INTERVAL_MS
     """How often ownership is verified while the tierer is otherwise idle."""
     retention_interval_ms: int = 60_000
     delete_interval_ms: int = 60_000
@@ -35,14 +35,14 @@ class TiererOptions:
     """The initial backoff after a failed upload. It doubles up to `remote.retry_max_ms`."""
     age_guard_ms: int = 86_400_000
     """The minimum age at which orphaned or superseded objects are deleted."""
-    sweep_look_ms: int = 3_600_000
-    verify_look_ms: int = 60_000
-    settings_look_ms: int = DAY_MS
+    sweep_poll_ms: int = 3_600_000
+    verify_poll_ms: int = 60_000
+    bucket_config_poll_ms: int = DAY_MS
     disk_evict_bytes: int | None = None
     """Below this much free space, uploaded segments are evicted without waiting for local retention."""
     disk_drop_bytes: int | None = None
     """Below this much free space, even segments that were never uploaded are deleted and recorded as gaps."""
-    room_look_ms: int = 5_000
+    disk_space_poll_ms: int = 5_000
     topics: TopicDefaults = field(default_factory=lambda: TopicDefaults(tiering=True))
     """Topic settings in watch mode. In own mode the broker sends them with each partition."""
     watch: WatchOptions | None = None
@@ -56,10 +56,10 @@ class TiererOptions:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Identity:
+class RunIdentity:
     """Identifies this run in its claim (remote/LAYOUT.md, "One writer")."""
 
-    holder: Holder
+    holder: ClaimHolder
     host: str
     incarnation: Uuid
     """Random for each start of the daemon. A restart of the tierer process alone keeps it."""
@@ -85,7 +85,7 @@ class OpenRequest:
     topics: tuple[TopicState, ...]
     local_epoch: int
     """The largest leader epoch in any local checkpoint, or -1."""
-    identity: Identity
+    identity: RunIdentity
     recover: bool
     claimed: Claim | None
     """This run's claim if only the tierer process is restarting; None when the daemon starts."""
@@ -97,9 +97,9 @@ class OpenRequest:
     """Partitions in offline data directories. This run appends nothing to them."""
     lost_host: bool = False
     """Recovery without local data (`--recover`). The bucket must be reachable."""
-    only_copies: bool = False
+    is_import: bool = False
     """This run never appends. Its claim records no first appends, so it supersedes no records of older epochs."""
-    if_silent: bool = False
+    only_if_owner_idle: bool = False
     """Take over only if the current owner has not written to the bucket recently."""
 
 
@@ -113,7 +113,7 @@ class OpenReport:
     """The bucket's topics, including deleted ones. Empty while the claim is pending."""
     waiting: tuple[PartitionId, ...] = ()
     """Partitions that must reject appends until the claim is held, because the bucket may be ahead of the disk."""
-    outside: tuple[PartitionId, ...] = ()
+    diverged: tuple[PartitionId, ...] = ()
     """After a takeover: partitions whose local log diverged and must be reset to the remote end offset."""
     archive_id: Uuid | None = None
     """None until the bucket has responded."""

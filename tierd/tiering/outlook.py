@@ -8,22 +8,22 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from tierd.base.ids import PartitionId
-from tierd.storage.retention import Going, Rule, Staying, local_going
+from tierd.storage.retention import RetainedSegment, RetentionRule, SegmentRemoval, plan_local_retention
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.lifecycle import CopyState
 from tierd.tiering.rows import CatalogSegment
 
 LOCAL, REMOTE = "local", "remote"
-GONE_TOPIC = "topic deleted"
+DELETED_TOPIC = "topic deleted"
 FAILED_COPY = "failed copy"
 """The upload was never committed, or another copy of its range superseded it."""
-MOST_ROWS = 1_000
+MAX_PARTITION_ROWS = 1_000
 """Limits the listed rows only. The totals include all rows."""
-MOST_ROWS_IN_ALL = 20_000
+MAX_TOTAL_ROWS = 20_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class OutlookRow:
+class PreviewRow:
     """The deletion of one segment from one tier."""
 
     tier: str
@@ -38,7 +38,7 @@ class OutlookRow:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Outlook:
+class RetentionPreview:
     """The preview of one partition."""
 
     part: PartitionId
@@ -47,12 +47,12 @@ class Outlook:
     log_start_then: int | None
     log_bytes: int
     """The bytes that expire from the log, counted once even if both tiers have them."""
-    rows: tuple[OutlookRow, ...] = ()
+    rows: tuple[PreviewRow, ...] = ()
     more: int = 0
     """The number of omitted rows."""
     local_bytes: int = 0
     remote_bytes: int = 0
-    staying: Staying | None = None
+    staying: RetainedSegment | None = None
     future_segments: int = 0
     """Segments with a timestamp in the future. They expire by their last append time instead."""
     future_ms: int | None = None
@@ -96,19 +96,19 @@ class Outlook:
         return not (self.rows or self.is_stuck or self.future_segments)
 
     @property
-    def without_rows(self) -> "Outlook":
+    def without_rows(self) -> "RetentionPreview":
         return replace(self, rows=(), more=self.more + len(self.rows))
 
 
-def outlook(
+def build_preview(
     view: PartitionView,
-    expiring: Sequence[Going],
-    local: tuple[Sequence[Going], Staying | None],
+    expiring: Sequence[SegmentRemoval],
+    local: tuple[Sequence[SegmentRemoval], RetainedSegment | None],
     remote: Sequence[CatalogSegment],
     *,
     delay_ms: int,
     now_ms: int,
-) -> Outlook:
+) -> RetentionPreview:
     """Build a preview from the results of total retention (*expiring*) and local retention (*local*).
 
     *remote* has the affected rows and those already released. Released objects stay for *delay_ms*.
@@ -119,7 +119,7 @@ def outlook(
     future = _future_timestamps([*view.closed, *(row.remote.view for row in remote)], now_ms)
     return _with_rows(
         rows,
-        Outlook(
+        RetentionPreview(
             part=view.id,
             topic=view.name.topic,
             log_start=view.log_start,
@@ -138,33 +138,35 @@ def _future_timestamps(segments: Iterable[SegmentView], now_ms: int) -> dict[int
     return {base: at_ms for base, at_ms in found.items() if at_ms is not None and at_ms > now_ms}
 
 
-def outlook_of_untiered(view: PartitionView, expiring: Sequence[Going], *, now_ms: int, within_ms: int) -> Outlook:
+def preview_untiered(
+    view: PartitionView, expiring: Sequence[SegmentRemoval], *, now_ms: int, within_ms: int
+) -> RetentionPreview:
     """Preview a partition that is not tiered, so that local retention settings do not apply."""
-    local, _ = local_going(view, (), now_ms=now_ms, until_ms=now_ms + within_ms, leaving=expiring)
-    return outlook(view, expiring, (local, None), (), delay_ms=0, now_ms=now_ms)
+    local, _ = plan_local_retention(view, (), now_ms=now_ms, until_ms=now_ms + within_ms, leaving=expiring)
+    return build_preview(view, expiring, (local, None), (), delay_ms=0, now_ms=now_ms)
 
 
-def outlook_of_released(
+def build_released_preview(
     part: PartitionId, topic: str, remote: Iterable[CatalogSegment], *, delay_ms: int, deleted: bool
-) -> Outlook:
-    rows = list(_remote_rows(0, (), remote, delay_ms, released=GONE_TOPIC if deleted else Rule.LOG_START))
-    return _with_rows(rows, Outlook(part=part, topic=topic, log_start=None, log_start_then=None, log_bytes=0))
+) -> RetentionPreview:
+    rows = list(_remote_rows(0, (), remote, delay_ms, released=DELETED_TOPIC if deleted else RetentionRule.LOG_START))
+    return _with_rows(rows, RetentionPreview(part=part, topic=topic, log_start=None, log_start_then=None, log_bytes=0))
 
 
-def _with_rows(rows: Sequence[OutlookRow], preview: Outlook) -> Outlook:
+def _with_rows(rows: Sequence[PreviewRow], preview: RetentionPreview) -> RetentionPreview:
     by_tier = {tier: sum(row.bytes for row in rows if row.tier == tier) for tier in (LOCAL, REMOTE)}
     return replace(
         preview,
-        rows=tuple(rows[:MOST_ROWS]),
-        more=max(0, len(rows) - MOST_ROWS),
+        rows=tuple(rows[:MAX_PARTITION_ROWS]),
+        more=max(0, len(rows) - MAX_PARTITION_ROWS),
         local_bytes=by_tier[LOCAL],
         remote_bytes=by_tier[REMOTE],
     )
 
 
-def _local_row(deletion: Going) -> OutlookRow:
+def _local_row(deletion: SegmentRemoval) -> PreviewRow:
     segment = deletion.segment
-    return OutlookRow(
+    return PreviewRow(
         tier=LOCAL,
         start=segment.base,
         stop=segment.next_base,
@@ -176,12 +178,12 @@ def _local_row(deletion: Going) -> OutlookRow:
 
 def _remote_rows(
     log_start: int,
-    expiring: Sequence[Going],
+    expiring: Sequence[SegmentRemoval],
     remote: Iterable[CatalogSegment],
     delay_ms: int,
     *,
-    released: str = Rule.LOG_START,
-) -> Iterator[OutlookRow]:
+    released: str = RetentionRule.LOG_START,
+) -> Iterator[PreviewRow]:
     remaining = iter(expiring)
     current = next(remaining, None)
     for row in sorted(remote, key=lambda candidate: candidate.remote.next_base):
@@ -199,9 +201,9 @@ def _remote_rows(
             yield _remote_row(row, current.rule, current.at_ms + delay_ms)
 
 
-def _remote_row(row: CatalogSegment, rule: str, at_ms: int | None) -> OutlookRow:
+def _remote_row(row: CatalogSegment, rule: str, at_ms: int | None) -> PreviewRow:
     remote = row.remote
-    return OutlookRow(
+    return PreviewRow(
         tier=REMOTE,
         start=remote.base,
         stop=remote.next_base,

@@ -11,8 +11,8 @@ from tierd.remote.view import Claim, RemotePartition
 from tierd.tiering import messages as m
 from tierd.tiering.options import OpenReport
 from tierd.tiering.process import TiererProcess
-from tierd.tiering.tierer import Tierer
-from tierd.tiering.verbs import VerbResult
+from tierd.tiering.tierer import OwnTierer
+from tierd.tiering.verbs import CommandResult
 
 log = logging.getLogger(__name__)
 
@@ -45,7 +45,7 @@ class BrokerProxy:
 
 
 class OwnModeHandlers:
-    def __init__(self, process: TiererProcess, tierer: Tierer) -> None:
+    def __init__(self, process: TiererProcess, tierer: OwnTierer) -> None:
         self._process = process
         self._tierer = tierer
         self._deferred: dict[PartitionId | Uuid, Callable[[], None]] = {}
@@ -58,14 +58,14 @@ class OwnModeHandlers:
             m.PartitionChanged.handled_by(self._on_partition_changed),
             m.TopicChanged.handled_by(self._on_topic_changed),
             m.Copy.handled_by(self._copy),
-            m.PlanCopy.handled_by(lambda request, _: tierer.verbs.plan_copy(roll=request.roll)),
+            m.PlanCopy.handled_by(lambda request, _: tierer.commands.plan_copy(roll=request.roll)),
             m.Evict.handled_by(self._evict),
             m.GetProducerState.handled_by(lambda request, _: tierer.seed(request.part)),
             m.PublishHead.handled_by(lambda request, _: tierer.publish_head(request.part)),
-            m.HoldUploads.handled_by(lambda request, _: tierer.copying.hold(request.part)),
+            m.HoldUploads.handled_by(lambda request, _: tierer.scheduler.wait_until_idle(request.part)),
             m.VerifyRange.handled_by(self._verify_range),
-            m.WriteBackup.handled_by(lambda request, _: tierer.keep_file(request.series, request.raw)),
-            m.ReadBackup.handled_by(lambda request, _: tierer.kept_file(request.series)),
+            m.WriteBackup.handled_by(lambda request, _: tierer.write_backup(request.series, request.raw)),
+            m.ReadBackup.handled_by(lambda request, _: tierer.read_backup(request.series)),
         )
 
     async def _open(self, message: m.Open, _: Call) -> OpenReport:
@@ -73,16 +73,16 @@ class OwnModeHandlers:
         self._tierer.schedule()
         return report
 
-    async def _copy(self, request: m.Copy, call: Call) -> VerbResult:
-        commands = self._tierer.verbs
+    async def _copy(self, request: m.Copy, call: Call) -> CommandResult:
+        commands = self._tierer.commands
         return await commands.copy(wait=request.wait, timeout_ms=request.timeout_ms, report=call.send_progress)
 
-    async def _evict(self, request: m.Evict, call: Call) -> VerbResult:
-        commands = self._tierer.verbs
+    async def _evict(self, request: m.Evict, call: Call) -> CommandResult:
+        commands = self._tierer.commands
         return await (commands.plan_evict() if request.dry else commands.evict(call.send_progress))
 
     async def _verify_range(self, request: m.VerifyRange, _: Call) -> bool:
-        return await self._tierer.retention.whole(request.part, request.start, request.stop)
+        return await self._tierer.retention.verify_remote_range(request.part, request.start, request.stop)
 
     def _on_partition_changed(self, change: m.PartitionChanged) -> None:
         self._apply_change(change.view.id, lambda: self._tierer.partition_changed(change.view))

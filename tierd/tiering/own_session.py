@@ -5,22 +5,24 @@ from dataclasses import replace
 from tierd.base.ids import PartitionId
 from tierd.remote.view import RemoteStatus
 from tierd.tiering import messages as m
-from tierd.tiering.link import TierLink
+from tierd.tiering.link import TiererClient
 from tierd.tiering.options import OpenReport, OpenRequest
 from tierd.tiering.ownership import UNCLAIMED
 from tierd.tiering.ports import LocalTier
-from tierd.tiering.told import Told
+from tierd.tiering.told import LocalStateCache
 
 
 class OwnSession:
     """The views in *request* must be those of recovered logs: their `log_end` is what recovery found."""
 
-    def __init__(self, client: TierLink, local: LocalTier, request: OpenRequest) -> None:
+    def __init__(self, client: TiererClient, local: LocalTier, request: OpenRequest) -> None:
         self._client = client
         self._local = local
         self._request = replace(request, views=(), topics=())
         self._is_restart = False
-        self._state = client.local_state = Told(request.views, request.topics, client.running.is_set, client.rpc.notify)
+        self._state = client.local_state = LocalStateCache(
+            request.views, request.topics, client.running.is_set, client.rpc.notify
+        )
         client.claim = UNCLAIMED
         client.rpc.register(
             m.EvictLocal.handled_by(lambda evict, _: local.evict(evict.part, evict.local_start)),

@@ -8,15 +8,15 @@ from tierd.remote.heads import Head
 from tierd.remote.keys import SegmentName
 from tierd.remote.open import Bucket
 from tierd.tiering.catalog import Catalog
-from tierd.tiering.choice import Lineage, RunStart, choose
-from tierd.tiering.intake import Found, named_row, row_of
+from tierd.tiering.choice import OverlapCriteria, RunStart, resolve_overlaps
+from tierd.tiering.intake import ListedSegment, load_row, row_from_head
 from tierd.tiering.lifecycle import CopyState
-from tierd.tiering.losses import faults_of
+from tierd.tiering.losses import find_faults
 from tierd.tiering.rows import CatalogSegment
 
 
 @dataclass(frozen=True, slots=True)
-class Faulty:
+class FaultySegment:
     """An authoritative segment with a missing or corrupt object. No other segment has its offsets."""
 
     row: CatalogSegment
@@ -24,35 +24,35 @@ class Faulty:
 
 
 @dataclass(frozen=True, slots=True)
-class Sorted:
-    counting: tuple[CatalogSegment, ...]
+class LoadedPartition:
+    authoritative: tuple[CatalogSegment, ...]
     """Ascending, without overlap."""
-    losers: tuple[CatalogSegment, ...]
+    superseded: tuple[CatalogSegment, ...]
     """The partition's owner deletes these."""
-    faulty: tuple[Faulty, ...]
+    faulty: tuple[FaultySegment, ...]
 
 
-NOTHING_NEW = Sorted((), (), ())
+NOTHING_NEW = LoadedPartition((), (), ())
 
 
 @dataclass(frozen=True, slots=True)
-class PartIntake:
+class PartitionLoader:
     """Thread-safe. *now_ms* returns the bucket's time."""
 
     bucket: Bucket
     catalog: Catalog
     now_ms: Callable[[], int]
 
-    def take(
+    def load(
         self,
         part: PartitionId,
-        listed: Sequence[Found],
+        listed: Sequence[ListedSegment],
         head: Head | None,
         runs: Sequence[RunStart] = (),
         *,
         faults: Mapping[Uuid, str] | None = None,
         rotten: bool = False,
-    ) -> Sorted:
+    ) -> LoadedPartition:
         """Add the partition's new segments to the catalog and resolve overlaps.
 
         *runs* comes from the claims. *faults* are the known faults; if it is None, *listed* must be the complete
@@ -64,28 +64,30 @@ class PartIntake:
         finished = [row for row in rows.values() if row.state is CopyState.COPY_FINISHED]
         new = self._new_rows(part, listed, head, known)
         if faults is None:
-            faults = faults_of([*finished, *new], (info for segment in listed for info in segment.objects.values()))
-        resolution = choose([*finished, *new], Lineage.of(head, runs, faults))
-        added = [row for row in resolution.counting if row.remote.segment_id not in known]
+            faults = find_faults([*finished, *new], (info for segment in listed for info in segment.objects.values()))
+        resolution = resolve_overlaps([*finished, *new], OverlapCriteria.of(head, runs, faults))
+        added = [row for row in resolution.authoritative if row.remote.segment_id not in known]
         if added:
-            self.catalog.finished(*added)  # also creates the partition's row, with its remote end offset
+            self.catalog.mark_copy_finished(*added)  # also creates the partition's row, with its remote end offset
         if listed or head:
-            self.catalog.know(part, listed[0].name.topic if listed else head.topic if head else "")
+            self.catalog.ensure_partition(part, listed[0].name.topic if listed else head.topic if head else "")
         if head is not None:
             self._apply_head_offsets(part, head)
-        needed = [row for row in resolution.counting if head is None or row.remote.next_base > head.log_start]
-        faulty = [Faulty(row, faults[row.remote.segment_id]) for row in needed if row.remote.segment_id in faults]
+        needed = [row for row in resolution.authoritative if head is None or row.remote.next_base > head.log_start]
+        faulty = [
+            FaultySegment(row, faults[row.remote.segment_id]) for row in needed if row.remote.segment_id in faults
+        ]
         # A corrupt head may have listed the apparent losers, so delete only those that this catalog already had.
-        superseded = [row for row in resolution.lost if not rotten or row.remote.segment_id in rows]
-        return Sorted(resolution.counting, tuple(superseded), tuple(faulty))
+        superseded = [row for row in resolution.superseded if not rotten or row.remote.segment_id in rows]
+        return LoadedPartition(resolution.authoritative, tuple(superseded), tuple(faulty))
 
     def _new_rows(
-        self, part: PartitionId, listed: Sequence[Found], head: Head | None, known: set[Uuid]
+        self, part: PartitionId, listed: Sequence[ListedSegment], head: Head | None, known: set[Uuid]
     ) -> list[CatalogSegment]:
         """Return rows for the committed segments that are not in the catalog."""
         head_entries = {entry.segment_id: entry for entry in head.entries} if head else {}
         found = [segment for segment in listed if segment.name.segment_id not in known]
-        fresh = [row_of(self.bucket.store, self.bucket.keys, segment, head_entries) for segment in found]
+        fresh = [load_row(self.bucket.store, self.bucket.keys, segment, head_entries) for segment in found]
         new = [row for row in fresh if row is not None]
         if head is not None:
             new += self._head_only_rows(head, {*known, *(row.remote.segment_id for row in new)})
@@ -99,7 +101,7 @@ class PartIntake:
         The rows reserve their offsets, because the data may still be on local disk or be restored to the bucket.
         """
         return [
-            named_row(
+            row_from_head(
                 self.bucket.keys,
                 SegmentName(head.topic, head.topic_id, head.partition, entry.base, entry.segment_id),
                 entry,

@@ -5,8 +5,8 @@ import logging
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from tierd.base.clock import utc
-from tierd.base.disk import Disk, publish
+from tierd.base.clock import format_utc
+from tierd.base.disk import Disk, write_atomically
 
 log = logging.getLogger(__name__)
 
@@ -18,11 +18,13 @@ class Pause:
     """The operator's reason, which may be empty."""
 
     def __str__(self) -> str:
-        return f"uploads are paused by `tierd pause` since {utc(self.since_ms)}" + (f": {self.why}" if self.why else "")
+        return f"uploads are paused by `tierd pause` since {format_utc(self.since_ms)}" + (
+            f": {self.why}" if self.why else ""
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Paused:
+class PauseResult:
     """The state before and after `tierd pause` or `tierd resume`. None means not paused."""
 
     before: Pause | None
@@ -50,10 +52,10 @@ def read_pause(path: Path) -> Pause | None:
         return Pause(since_ms=0, why=f"{path} cannot be read")
 
 
-def keep_pause(path: Path, pause: Pause | None, disk: Disk) -> None:
+def save_pause(path: Path, pause: Pause | None, disk: Disk) -> None:
     """Durably write or remove the pause file. Raises DiskFull, OSError."""
     if pause is not None:
-        publish(disk, path, json.dumps(asdict(pause)).encode())
+        write_atomically(disk, path, json.dumps(asdict(pause)).encode())
     elif path.exists():
         disk.unlink(path)
         disk.fsync_dir(path.parent)

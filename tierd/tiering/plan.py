@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from tierd.remote.view import ClaimState, Waiting, WaitReason
-from tierd.storage.retention import local_going, total_going
+from tierd.storage.retention import plan_local_retention, plan_total_retention
 from tierd.storage.view import PartitionView, SegmentView
 
 HUNG_MS = 10_000
@@ -16,7 +16,7 @@ HUNG_MS = 10_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class CopyFacts:
+class UploadInputs:
     claim: ClaimState
     copied_to: int | None
     loaded: bool
@@ -24,12 +24,12 @@ class CopyFacts:
     copying: int | None = None
     """The base offset of the segment that is being uploaded. `copying_ms` is the time spent on it."""
     copying_ms: int = 0
-    silent_ms: int = 0
+    unresponsive_ms: int = 0
     quota: str | None = None
     """The name of the setting that is throttling uploads."""
     retrying: str | None = None
     """A description of the last failure and the next retry."""
-    passed_to: int = 0
+    expired_below: int = 0
     """Segments below this offset have expired and are not uploaded."""
     paused: str | None = None
     """A description of the global pause, if there is one."""
@@ -37,7 +37,7 @@ class CopyFacts:
 
 
 @dataclass(frozen=True, slots=True)
-class CopyPlan:
+class UploadPlan:
     """The segments to upload now, oldest first, and the reason why the one after them must wait."""
 
     segments: tuple[SegmentView, ...]
@@ -50,7 +50,7 @@ def uncopied(view: PartitionView, copied_to: int | None) -> tuple[SegmentView, .
     return tuple(segment for segment in view.closed if segment.next_base > start)
 
 
-def plan_copy(view: PartitionView, inputs: CopyFacts) -> CopyPlan:
+def plan_uploads(view: PartitionView, inputs: UploadInputs) -> UploadPlan:
     """Return the contiguous segments that can be uploaded now.
 
     A segment must be closed and below the last stable offset and the recovery point, so that the bucket is never ahead
@@ -59,7 +59,7 @@ def plan_copy(view: PartitionView, inputs: CopyFacts) -> CopyPlan:
     pending = uncopied(view, inputs.copied_to)
     blocked = _blocked(view, inputs, pausing=bool(pending) or not inputs.loaded)
     if blocked is not None:
-        return CopyPlan((), blocked)
+        return UploadPlan((), blocked)
     ready: list[SegmentView] = []
     for segment in pending:
         waiting = (
@@ -69,12 +69,12 @@ def plan_copy(view: PartitionView, inputs: CopyFacts) -> CopyPlan:
             or _wait_for_lag(view, segment, inputs.now_ms)
         )
         if waiting is not None:
-            return CopyPlan(tuple(ready), waiting)
+            return UploadPlan(tuple(ready), waiting)
         ready.append(segment)
-    return CopyPlan(tuple(ready), _wait_for_roll(view, ready))
+    return UploadPlan(tuple(ready), _wait_for_roll(view, ready))
 
 
-def rolled(view: PartitionView, now_ms: int) -> PartitionView:
+def as_if_rolled(view: PartitionView, now_ms: int) -> PartitionView:
     """Return *view* as it will be once its active segment is closed and flushed."""
     if not view.active_bytes:
         return view
@@ -90,8 +90,8 @@ def rolled(view: PartitionView, now_ms: int) -> PartitionView:
     )
 
 
-def plan_mends(
-    view: PartitionView, inputs: CopyFacts, lost: Mapping[tuple[int, int], int]
+def plan_repairs(
+    view: PartitionView, inputs: UploadInputs, lost: Mapping[tuple[int, int], int]
 ) -> tuple[tuple[SegmentView, ...], tuple[tuple[int, int], ...]]:
     """Return the local segments that can replace *lost* ones, oldest first, and the ranges that have no replacement.
 
@@ -110,17 +110,17 @@ def plan_mends(
     return tuple(segment for segment in repairs if _wait_for_stability(view, segment) is None), unrepairable
 
 
-def why_waiting(view: PartitionView, inputs: CopyFacts) -> Waiting | None:
+def why_waiting(view: PartitionView, inputs: UploadInputs) -> Waiting | None:
     """Return why the next segment is not in the bucket yet, or None if there is nothing to upload."""
-    plan = plan_copy(view, inputs)
+    plan = plan_uploads(view, inputs)
     if not plan.segments:
         return plan.waiting
     segment = plan.segments[0]
     if inputs.copying is not None:
         progress = f"segment {inputs.copying} has been uploading for {inputs.copying_ms // 1000} s"
-        if inputs.silent_ms >= HUNG_MS:
+        if inputs.unresponsive_ms >= HUNG_MS:
             return Waiting(
-                WaitReason.HUNG, f"{progress}; the bucket has not responded for {inputs.silent_ms // 1000} s"
+                WaitReason.HUNG, f"{progress}; the bucket has not responded for {inputs.unresponsive_ms // 1000} s"
             )
         if inputs.quota is not None:
             return Waiting(WaitReason.QUOTA, f"{progress}, throttled by {inputs.quota}")
@@ -130,7 +130,7 @@ def why_waiting(view: PartitionView, inputs: CopyFacts) -> Waiting | None:
     return Waiting(WaitReason.COPYING, f"segment {segment.base} is next, {len(plan.segments)} in the queue")
 
 
-def _blocked(view: PartitionView, inputs: CopyFacts, *, pausing: bool = True) -> Waiting | None:
+def _blocked(view: PartitionView, inputs: UploadInputs, *, pausing: bool = True) -> Waiting | None:
     """Return what blocks all uploads of the partition. A pause is reported only with *pausing*."""
     if not view.settings.remote_storage_enable:
         return Waiting(WaitReason.UNTIERED, "remote.storage.enable=false")
@@ -147,9 +147,9 @@ def _blocked(view: PartitionView, inputs: CopyFacts, *, pausing: bool = True) ->
     return None
 
 
-def _wait_for_expiry(segment: SegmentView, inputs: CopyFacts) -> Waiting | None:
+def _wait_for_expiry(segment: SegmentView, inputs: UploadInputs) -> Waiting | None:
     """Later segments also wait until the log start offset has advanced, so that uploads stay contiguous."""
-    if segment.next_base > inputs.passed_to:
+    if segment.next_base > inputs.expired_below:
         return None
     return Waiting(WaitReason.EXPIRED, f"segment {segment.base} has expired and will be deleted without being uploaded")
 
@@ -191,7 +191,7 @@ def _wait_for_roll(view: PartitionView, ready: Sequence[SegmentView]) -> Waiting
     return Waiting(WaitReason.ACTIVE, f"segment {view.active_base} is still active ({view.active_bytes} bytes)")
 
 
-def thin_to(view: PartitionView, remote: Iterable[SegmentView]) -> int:
+def truncated_segments_end(view: PartitionView, remote: Iterable[SegmentView]) -> int:
     """Return the end of the last local segment that is smaller than its remote copy, or else the local start offset.
 
     A segment never shrinks after upload, so a smaller file means that the disk has lost records.
@@ -217,11 +217,11 @@ def local_start_target(
     given_up: int = 0,
 ) -> int:
     """Return the local start offset after the evictions that local retention allows now."""
-    evictions, _ = local_going(view, committed, now_ms=now_ms, everything=everything, given_up=given_up)
+    evictions, _ = plan_local_retention(view, committed, now_ms=now_ms, everything=everything, given_up=given_up)
     return max(view.local_start, evictions[-1].segment.next_base if evictions else 0)
 
 
 def log_start_target(view: PartitionView, remote: Iterable[SegmentView], *, now_ms: int) -> int:
     """Return the log start offset after the deletions that total retention allows now."""
-    expired = total_going(view, remote, now_ms=now_ms)
+    expired = plan_total_retention(view, remote, now_ms=now_ms)
     return expired[-1].segment.next_base if expired else view.log_start

@@ -16,7 +16,7 @@ from tierd.base.disk import Disk
 from tierd.ipc.calls import Call, RpcPeer
 from tierd.ipc.child_main import Fatal, run_child
 from tierd.remote.keyring import KeyRing
-from tierd.remote.open import change_limits
+from tierd.remote.open import update_limits
 from tierd.storage.disk import PosixDisk
 from tierd.tiering import messages as m
 from tierd.tiering.equipment import Resources, open_resources
@@ -59,12 +59,12 @@ class TiererProcess:
 
         def add_health(health: m.Health) -> m.Health:
             return replace(
-                health, bucket_silent_ms=calls.silent_ms, oldest_call_ms=calls.oldest_ms, refusal=calls.refusal
+                health, bucket_unresponsive_ms=calls.silent_ms, oldest_call_ms=calls.oldest_ms, refusal=calls.refusal
             )
 
         self.rpc.register(m.GetUsage.handled_by(get_usage))
         self.health_hooks.append(add_health)
-        self.reconfigure_hooks.append(lambda changed: change_limits(resources.limits, changed.remote))
+        self.reconfigure_hooks.append(lambda changed: update_limits(resources.limits, changed.remote))
         self.cleanup.push_async_callback(usage.close)
         return resources
 

@@ -14,18 +14,18 @@ from tierd.remote.failures import Operation
 from tierd.remote.heads import Gap, Head, StoredHead, update_head
 from tierd.remote.key_limits import is_limit_error
 from tierd.remote.topics import TopicFile, put_topic
-from tierd.storage.setaside import SetAside
+from tierd.storage.setaside import Quarantine
 from tierd.tiering.catalog import HEADS_MS
 from tierd.tiering.divergence import local_epochs
-from tierd.tiering.dropped import still_missing
-from tierd.tiering.intake import entry_of
+from tierd.tiering.dropped import subtract_committed
+from tierd.tiering.intake import to_head_entry
 from tierd.tiering.lifecycle import CopyState
 from tierd.tiering.loss_record import compute_compacted_below, compute_lost
 from tierd.tiering.options import TopicState
 from tierd.tiering.ownership import COMMIT_WITHIN_MS
 from tierd.tiering.rows import CatalogPartition
-from tierd.tiering.settling import settle
-from tierd.tiering.state import TierState
+from tierd.tiering.settling import resolve_interrupted_upload
+from tierd.tiering.state import TiererContext
 
 log = logging.getLogger(__name__)
 
@@ -34,10 +34,10 @@ _SHUTDOWN_TIMEOUT_S = 2
 _UNKNOWN_REASON = "accepted; the reason was lost because the head was corrupt"
 
 
-class Publisher:
+class MetadataPublisher:
     """Writes dirty heads and topic files. One that fails stays dirty and is retried at the next tick."""
 
-    def __init__(self, context: TierState, set_aside: SetAside, on_tombstone: Callable[[Uuid], None]) -> None:
+    def __init__(self, context: TiererContext, set_aside: Quarantine, on_tombstone: Callable[[Uuid], None]) -> None:
         """*set_aside* quarantines the content of a corrupt object before it is overwritten."""
         self._context = context
         self._set_aside = set_aside
@@ -71,7 +71,7 @@ class Publisher:
             return True
         if not await self._context.ownership.verify():
             return False
-        return all([await self._publish_topics(topics), await self.heads(heads)])
+        return all([await self._publish_topics(topics), await self.write_heads(heads)])
 
     async def flush(self) -> TierdError | OSError | None:
         """Write all pending heads and topic files, including any in progress. Returns the error that prevents it."""
@@ -82,7 +82,7 @@ class Publisher:
             return None
         return self.last_error or RemoteUnavailable(self._context.claim_status.why_not_owned)
 
-    async def last_words(self) -> None:
+    async def flush_on_shutdown(self) -> None:
         """Write what is dirty, within a short timeout. The next startup writes whatever remains."""
         try:
             async with asyncio.timeout(_SHUTDOWN_TIMEOUT_S):
@@ -90,7 +90,7 @@ class Publisher:
         except (TimeoutError, DiskFull):
             log.info("some heads or topic files were not written before shutdown; the next startup writes them")
 
-    async def heads(self, parts: Sequence[PartitionId]) -> bool:
+    async def write_heads(self, parts: Sequence[PartitionId]) -> bool:
         """Return whether all heads were written. The caller must have just verified ownership."""
         if parts:
             catalog = self._context.catalog
@@ -99,7 +99,7 @@ class Publisher:
                 catalog.put(HEADS_MS, str(self._updated_ms))
         return all([await self._publish_head(part) for part in parts])
 
-    async def is_told(self, part: PartitionId) -> bool:
+    async def ensure_head_current(self, part: PartitionId) -> bool:
         """Write the head if it is dirty, and return whether it is current.
 
         Only the head records empty segments, so call this before any step that would hide that they existed.
@@ -107,13 +107,13 @@ class Publisher:
         row = self._context.catalog.partition(part)
         if row is None or not (row.head_dirty or self._writing.locked()):
             return True
-        return await self._context.ownership.verify(COMMIT_WITHIN_MS) and await self.heads([part])
+        return await self._context.ownership.verify(COMMIT_WITHIN_MS) and await self.write_heads([part])
 
-    async def accept(self, part: PartitionId, gaps: Sequence[Gap]) -> bool:
+    async def write_gaps(self, part: PartitionId, gaps: Sequence[Gap]) -> bool:
         """Like `write_heads` for one partition, and add *gaps* to its head."""
         self._accepting[part] = gaps
         try:
-            return await self.heads([part])
+            return await self.write_heads([part])
         finally:
             del self._accepting[part]
 
@@ -122,9 +122,9 @@ class Publisher:
         if not await self._run_write(partial(self._write_head, part), part, on_error):
             return False
         self._context.failures.succeeded(Operation.HEAD, part)
-        if self._context.rotten.pop(part, None) is not None:
+        if self._context.corrupt_heads.pop(part, None) is not None:
             log.warning("rewrote a corrupt head", extra={"partition": self._context.views.name_of(part)})
-            self._context.tell(part)
+            self._context.notify_broker(part)
         stored = self._stored.get(part)
         if stored is not None and stored.head.gaps:
             self.on_gaps(part, stored.head.gaps)
@@ -135,7 +135,7 @@ class Publisher:
         async with self._writing:
             self._stored.pop(part, None)
 
-    async def drop(self, partition: CatalogPartition) -> None:
+    async def delete_partition(self, partition: CatalogPartition) -> None:
         """Delete the head and then the row of a deleted topic's empty partition. Raises TierdError."""
         async with self._writing:
             bucket, part = self._context.bucket, partition.part
@@ -188,7 +188,7 @@ class Publisher:
         except RequestRefused as error:
             if not self._is_obsolete(topic.topic_id, error):
                 raise
-        self._context.catalog.topic_written(topic)
+        self._context.catalog.mark_topic_clean(topic)
 
     def _is_obsolete(self, topic_id: Uuid, error: Exception) -> bool:
         """Whether the write concerns a deleted topic whose name is too long for the server: no such object exists."""
@@ -218,7 +218,7 @@ class Publisher:
         catalog, bucket = self._context.catalog, self._context.bucket
         if not self._context.ownership.owns(part):
             raise ClaimLost("the partition was released before its head was written")
-        catalog.head_taken(part)
+        catalog.mark_head_clean(part)
         row = catalog.partition(part)
         if row is None:
             return
@@ -237,7 +237,7 @@ class Publisher:
         except (TierdError, OSError) as error:
             if self._is_obsolete(part.topic_id, error):
                 return
-            catalog.touch_head(part)
+            catalog.mark_head_dirty(part)
             raise
         self._stored[part] = StoredHead(replace(stored.head, entries=()), stored.etag)
 
@@ -246,14 +246,16 @@ class Publisher:
         context, gaps = self._context, self._context.catalog.dropped.of(part)
         for row in context.catalog.segments(part, CopyState.COPY_STARTED) if gaps else ():
             if row.remote.next_base <= gaps[-1].stop:  # not in progress: uploads continue after the gap
-                settle(context.bucket, context.catalog, context.clock, row, context.options.settle_ms)
-        return still_missing(
+                resolve_interrupted_upload(
+                    context.bucket, context.catalog, context.clock, row, context.options.settle_ms
+                )
+        return subtract_committed(
             gaps, [(segment.base, segment.next_base) for segment in context.catalog.views(part)] if gaps else ()
         )
 
     def _on_corrupt_head(self, name: TopicPartition, part: PartitionId, raw: bytes, why: str) -> None:
         """The replacement head takes its log start offset and gaps from the catalog."""
-        self._context.rotten[part] = why
+        self._context.corrupt_heads[part] = why
         self._quarantine(name, "head.json", raw, why)
 
     def _quarantine(self, name: TopicPartition, file: str, raw: bytes, why: str) -> None:
@@ -292,15 +294,15 @@ class Publisher:
             lineage=epochs or (old.lineage if old else ()),
             log_start=max(log_start, old.log_start if old else 0),
             copied_to=row.copied_to if row else None,
-            gaps=joined(old.gaps if old else self.known_gaps(part), (*self._accepting.get(part, ()), *dropped)),
+            gaps=merge_gaps(old.gaps if old else self.known_gaps(part), (*self._accepting.get(part, ()), *dropped)),
             lost=compute_lost(old, view, log_start, rows),
             compacted_below=compute_compacted_below(old, view, None if topic_row is None else topic_row[0]),
-            entries=tuple(entry_of(segment) for segment in rows),
+            entries=tuple(to_head_entry(segment) for segment in rows),
         )
         return context.ownership.prepare_head(part, old, new)
 
 
-def joined(old: Sequence[Gap], new: Sequence[Gap]) -> tuple[Gap, ...]:
+def merge_gaps(old: Sequence[Gap], new: Sequence[Gap]) -> tuple[Gap, ...]:
     """Return all gaps in ascending order. A new gap replaces the old ones that it contains."""
     remaining = [gap for gap in old if not any(added.start <= gap.start and gap.stop <= added.stop for added in new)]
     gaps = {(gap.start, gap.stop): gap for gap in (*remaining, *new)}

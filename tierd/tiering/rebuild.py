@@ -8,10 +8,10 @@ from tierd.base.clock import Clock
 from tierd.base.disk import Disk
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.open import Bucket
-from tierd.storage.database import DatabaseDamaged, set_aside
+from tierd.storage.database import DatabaseDamaged, quarantine_database
 from tierd.tiering.catalog import GAPS, Catalog
 from tierd.tiering.lifecycle import CopyState
-from tierd.tiering.opening import Pulse, Survey
+from tierd.tiering.opening import BucketReconciler, ResponseTimer
 from tierd.tiering.rows import CatalogSegment
 from tierd.tiering.segments import RemoteSegment
 
@@ -30,7 +30,7 @@ class Difference:
 
 
 @dataclass(frozen=True, slots=True)
-class Rebuilt:
+class RebuildResult:
     partitions: int
     segments: int
     bytes: int
@@ -40,7 +40,7 @@ class Rebuilt:
     differences: tuple[Difference, ...]
 
 
-def rebuild(
+def rebuild_catalog(
     bucket: Bucket,
     clock: Clock,
     *,
@@ -48,7 +48,7 @@ def rebuild(
     new: Path,
     archive_id: Uuid | None,
     on_part: Callable[[int, int], None] = lambda done, total: None,
-) -> Rebuilt:
+) -> RebuildResult:
     """Create the catalog *new* from the bucket and the local-only state in *old*, which must not be in use.
 
     Nothing is written to the bucket. Raises WrongBucket, RemoteUnavailable, DiskFull, and StartRefused for a newer
@@ -56,7 +56,9 @@ def rebuild(
     """
     catalog = Catalog.open(new)
     try:
-        Survey(bucket, catalog, clock, Pulse(clock), settle_ms=0, on_part=on_part).everything(archive_id)
+        BucketReconciler(bucket, catalog, clock, ResponseTimer(clock), settle_ms=0, on_progress=on_part).load_all(
+            archive_id
+        )
         old_catalog, old_state = _open_old(old)
         if old_catalog is None:
             return _summarize(catalog, old_state, ())
@@ -80,10 +82,10 @@ def _open_old(old: Path) -> tuple[Catalog | None, str]:
         return None, "damaged"
 
 
-def _summarize(catalog: Catalog, old: str, differences: tuple[Difference, ...]) -> Rebuilt:
+def _summarize(catalog: Catalog, old: str, differences: tuple[Difference, ...]) -> RebuildResult:
     rows = catalog.in_state(CopyState.COPY_FINISHED)
     size_bytes = sum(row.remote.size_bytes for row in rows)
-    return Rebuilt(len(catalog.partitions()), len(rows), size_bytes, old, differences)
+    return RebuildResult(len(catalog.partitions()), len(rows), size_bytes, old, differences)
 
 
 def _differences(old: Catalog, new: Catalog) -> Iterator[Difference]:
@@ -130,7 +132,7 @@ def _clear_unchecked_etags(old: Catalog, new: Catalog) -> None:
         )
         if confirmed != listed:
             changed.append(replace(row, remote=confirmed))
-    new.finished(*changed)
+    new.mark_copy_finished(*changed)
 
 
 def _rows_by_key(catalog: Catalog, state: CopyState) -> dict[Key, CatalogSegment]:
@@ -150,11 +152,11 @@ def _difference(row: CatalogSegment, what: str) -> Difference:
 def _carry_over(old: Catalog, new: Catalog) -> None:
     """Copy what the bucket cannot provide: the `meta` table, unfinished uploads and deletes, offsets that no segment
     proves, and changes that are not published yet."""
-    for key, value in old.facts().items():
+    for key, value in old.meta_items().items():
         if key != GAPS:
             new.put(key, value)
     for row in old.partitions():
-        new.know(row.part, row.topic, row.delete_delay_ms)
+        new.ensure_partition(row.part, row.topic, row.delete_delay_ms)
         new.gaps.add(row.part, old.gaps.spans(row.part))
         if row.copied_to is not None:
             new.set_copied_to(row.part, row.copied_to)
@@ -165,17 +167,17 @@ def _carry_over(old: Catalog, new: Catalog) -> None:
     committed = _rows_by_key(new, CopyState.COPY_FINISHED)
     for segment_key, segment in _rows_by_key(old, CopyState.COPY_STARTED).items():
         if segment_key not in committed:
-            new.started(segment)
+            new.mark_copy_started(segment)
     for segment in old.in_state(CopyState.DELETE_STARTED):
-        new.deleting(segment, due_ms=segment.due_ms)
+        new.mark_delete_started(segment, due_ms=segment.due_ms)
 
 
-def put_in_place(disk: Disk, new: Path, old: Path) -> Path | None:
+def install_catalog(disk: Disk, new: Path, old: Path) -> Path | None:
     """Replace *old* with *new*, and return the path to which the old catalog was moved, if any. Raises OSError.
 
     After a crash in between there is no catalog, and the next startup rebuilds it.
     """
-    kept = set_aside(old, "before") if old.exists() else None
+    kept = quarantine_database(old, "before") if old.exists() else None
     disk.replace(new, old)
     disk.fsync_dir(old.parent)
     return kept

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from tierd.base.clock import utc
+from tierd.base.clock import format_utc
 from tierd.base.ids import ID_CHARS, PartitionId, Uuid
 from tierd.remote.failures import Failure, Operation
 from tierd.remote.store import DeleteOutcome
@@ -15,7 +15,7 @@ from tierd.tiering.lifecycle import CopyState
 from tierd.tiering.rows import CatalogSegment
 
 _META_KEY = "refused_deletes"
-REFUSED_AGAIN_MS = 86_400_000
+REFUSED_RETRY_MS = 86_400_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -35,13 +35,13 @@ class RefusedDelete:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Stuck:
+class BatchRefusal:
     key: str
     why: str
     until_ms: int | None
 
     @classmethod
-    def of(cls, outcomes: Iterable[DeleteOutcome]) -> "Stuck | None":
+    def of(cls, outcomes: Iterable[DeleteOutcome]) -> "BatchRefusal | None":
         """Return the first refusal among *outcomes*, with the latest lock expiry of any of them."""
         refused = [outcome for outcome in outcomes if outcome.refused is not None]
         if not refused:
@@ -50,7 +50,7 @@ class Stuck:
         return cls(key=refused[0].key, why=refused[0].refused or "", until_ms=until_ms)
 
 
-class Refusals:
+class RefusedDeletes:
     """Stored in the catalog. Thread-safe."""
 
     def __init__(self, catalog: Catalog) -> None:
@@ -61,7 +61,7 @@ class Refusals:
         """For each partition: `why`, `until_ms`, and in `due` the retry times that identify its refused segments."""
         self._sweep: RefusedDelete | None = RefusedDelete(**stored["sweep"]) if stored.get("sweep") else None
 
-    def note(self, part: PartitionId, refusal: Stuck | None, due_ms: int) -> None:
+    def record_batch(self, part: PartitionId, refusal: BatchRefusal | None, due_ms: int) -> None:
         """Record the result of one batch of deletes. *refusal* is None if all succeeded."""
         with self._lock:
             known = self._parts.get(_name(part))
@@ -76,13 +76,13 @@ class Refusals:
                 del self._parts[_name(part)]
             self._save()
 
-    def note_sweep(self, swept: RefusedDelete | None) -> None:
+    def record_sweep(self, swept: RefusedDelete | None) -> None:
         with self._lock:
             if swept != self._sweep:
                 self._sweep = swept
                 self._save()
 
-    def known(self) -> list[RefusedDelete]:
+    def current(self) -> list[RefusedDelete]:
         with self._lock:
             found = [self._summarize(part) for part in map(_part, sorted(self._parts))]
             return [refused for refused in (*found, self._sweep) if refused is not None]
@@ -99,7 +99,7 @@ class Refusals:
         """Make all refused segments due now."""
         with self._lock:
             for part in map(_part, self._parts):
-                self._catalog.deleting(*self._refused_rows(part))
+                self._catalog.mark_delete_started(*self._refused_rows(part))
 
     def _summarize(self, part: PartitionId) -> RefusedDelete | None:
         record, rows = self._parts[_name(part)], self._refused_rows(part)
@@ -125,7 +125,7 @@ class Refusals:
 
 
 def _failure(refused: RefusedDelete, topic: str | None, partition: int | None) -> Failure:
-    locked = "" if refused.until_ms is None else f"; locked until {utc(refused.until_ms)}"
+    locked = "" if refused.until_ms is None else f"; locked until {format_utc(refused.until_ms)}"
     error = f"{refused.objects}: {refused.why}{locked}"
     return Failure(operation=Operation.REFUSED_DELETE, error=error, topic=topic, partition=partition)
 

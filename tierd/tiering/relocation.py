@@ -18,7 +18,7 @@ from tierd.remote.open import Bucket
 from tierd.remote.topics import read_topic
 from tierd.tiering.catalog import HELD_EPOCH, Catalog
 from tierd.tiering.lifecycle import CopyState
-from tierd.tiering.losses import Losses, faults
+from tierd.tiering.losses import LostSegments, fetch_faults
 from tierd.tiering.options import TopicState
 from tierd.tiering.rows import CatalogPartition, CatalogSegment
 
@@ -44,9 +44,9 @@ def check_copy(bucket: Bucket, archive_id: Uuid, catalogs: Sequence[Catalog], *,
     problems = list(_claim_problems(bucket, catalogs[0])) if is_owner else []
     with ThreadPoolExecutor(_THREADS, "relocate") as pool:
         for catalog in catalogs:
-            check = partial(_partition_problems, bucket, catalog, Losses(catalog), is_owner=is_owner)
+            check = partial(_partition_problems, bucket, catalog, LostSegments(catalog), is_owner=is_owner)
             problems += [problem for found in pool.map(check, catalog.partitions()) for problem in found]
-            topics = [topic for topic in catalog.topics() if not catalog.is_dirty(topic.topic_id)]
+            topics = [topic for topic in catalog.topics() if not catalog.is_topic_dirty(topic.topic_id)]
             problems += filter(None, pool.map(partial(_topic_problem, bucket, is_owner=is_owner), topics))
     live = [row for row in catalogs[0].in_state(CopyState.COPY_FINISHED) if row.released_ms is None]
     size_bytes = sum(row.remote.size_bytes for row in live)
@@ -58,7 +58,7 @@ def _claim_problems(bucket: Bucket, catalog: Catalog) -> Iterator[str]:
     if epoch is None:
         return
     ours = owner.read_claim(bucket.store, bucket.keys, int(epoch))
-    newest = owner.newest_claim(bucket.store, bucket.keys)
+    newest = owner.read_newest_claim(bucket.store, bucket.keys)
     if ours is None:
         yield f"{bucket.keys.owner(int(epoch))} is missing: the copy is older than the last start of this tierd"
     elif newest is not None and owner.is_foreign(newest, ours.holder):
@@ -66,7 +66,7 @@ def _claim_problems(bucket: Bucket, catalog: Catalog) -> Iterator[str]:
 
 
 def _partition_problems(
-    bucket: Bucket, catalog: Catalog, losses: Losses, partition: CatalogPartition, *, is_owner: bool
+    bucket: Bucket, catalog: Catalog, losses: LostSegments, partition: CatalogPartition, *, is_owner: bool
 ) -> list[str]:
     part, name = partition.part, f"{partition.topic}-{partition.part.partition}"
     try:
@@ -86,7 +86,7 @@ def _partition_problems(
     ]
     if not is_owner and head is None and rows:
         problems.append(f"{name}: the partition head is missing")
-    found = faults(bucket.store, bucket.keys, rows)
+    found = fetch_faults(bucket.store, bucket.keys, rows)
     for remote in (row.remote for row in rows if row.remote.segment_id in found):
         problems.append(f"{name}: offsets {remote.base} to {remote.next_base - 1}: {found[remote.segment_id]}")
     return problems

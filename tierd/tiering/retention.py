@@ -14,18 +14,18 @@ from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.spans import covers
 from tierd.remote.failures import Operation
-from tierd.storage.retention import may_let_go
+from tierd.storage.retention import may_have_expired_segments
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering import ahead
 from tierd.tiering.bucket_look import require_ranged_reads
-from tierd.tiering.deleting import Deleting
+from tierd.tiering.deleting import RemoteDeleter
 from tierd.tiering.integrity_checker import IntegrityChecker
 from tierd.tiering.lifecycle import CopyState
-from tierd.tiering.outlook import MOST_ROWS_IN_ALL, Outlook
+from tierd.tiering.outlook import MAX_TOTAL_ROWS, RetentionPreview
 from tierd.tiering.ownership import COMMIT_WITHIN_MS
-from tierd.tiering.plan import local_start_target, log_start_target, thin_to
-from tierd.tiering.publish import Publisher
-from tierd.tiering.state import TierState
+from tierd.tiering.plan import local_start_target, log_start_target, truncated_segments_end
+from tierd.tiering.publish import MetadataPublisher
+from tierd.tiering.state import TiererContext
 
 log = logging.getLogger(__name__)
 
@@ -36,13 +36,13 @@ class Evicted:
     bytes: int = 0
 
 
-class Retention:
+class RetentionManager:
     """Runs on the event loop; requests run in threads."""
 
     def __init__(
         self,
-        context: TierState,
-        publisher: Publisher,
+        context: TiererContext,
+        publisher: MetadataPublisher,
         integrity: IntegrityChecker,
         is_low_on_space: Callable[[Path], bool] = lambda _: False,
     ) -> None:
@@ -50,16 +50,16 @@ class Retention:
         self._is_low_on_space = is_low_on_space
         self._integrity = integrity
         self._publisher = publisher
-        self.deleting = Deleting(context, publisher, self._may_delete)
+        self.deleter = RemoteDeleter(context, publisher, self._may_delete)
         self._compared: set[PartitionId] = set()
         """The partitions whose local segment sizes have been compared with their remote copies in this run."""
 
-    def trouble(self) -> str | None:
+    def blocking_reason(self) -> str | None:
         """Return why evictions and deletes are suspended, or None."""
         if not self._context.held:
             claim = self._context.claim
             return f"the claim is {claim.state.value}" + (f": {claim.detail}" if claim.detail else "")
-        return self._context.guard.trouble(self._context.bucket.store.now_ms())
+        return self._context.clock_guard.blocking_reason(self._context.bucket.store.now_ms())
 
     async def tick(self) -> None:
         self._context.failures.retain(Operation.RETENTION, self._context.views)
@@ -68,17 +68,17 @@ class Retention:
         for part in list(self._context.views):
             if self._context.stopping or not self._context.held:
                 return
-            await self.partition(part)
+            await self.apply(part)
             await asyncio.sleep(0)  # most partitions never await, and there may be thousands
 
     async def _may_delete(self) -> bool:
-        trouble = self.trouble()
+        trouble = self.blocking_reason()
         if trouble is not None:
             log.info("evictions and deletes are suspended: %s", trouble)
             return False
         return await self._context.ownership.verify()
 
-    async def partition(self, part: PartitionId) -> None:
+    async def apply(self, part: PartitionId) -> None:
         """Apply retention to one partition. The caller must have just verified ownership."""
         view = self._context.views.get(part)
         if view is None or not view.settings.remote_storage_enable:
@@ -95,23 +95,23 @@ class Retention:
         else:
             self._context.failures.succeeded(Operation.RETENTION, part)
 
-    async def after_copy(self, part: PartitionId) -> None:
+    async def after_upload(self, part: PartitionId) -> None:
         """Evict a segment that only waited for its upload, or release one that expired during the upload."""
         row = self._context.catalog.partition(part)
         if row is not None and row.log_start:
-            self.log_start_is(part, row.log_start)
+            self.record_log_start(part, row.log_start)
         view = self._context.views.get(part)
-        if view is None or self.trouble() is not None:
+        if view is None or self.blocking_reason() is not None:
             return
         if self._local_target(view, everything=self._is_disk_low(view)) <= view.local_start:
             return
         if await self._context.ownership.verify(COMMIT_WITHIN_MS):  # reuses the upload's check
-            await self.partition(part)
+            await self.apply(part)
 
     def _is_disk_low(self, view: PartitionView) -> bool:
         return self._is_low_on_space(view.directory.parent)
 
-    async def room_tick(self) -> None:
+    async def tick_if_low_on_space(self) -> None:
         if any(map(self._is_low_on_space, {view.directory.parent for view in self._context.views.values()})):
             await self.tick()
 
@@ -125,11 +125,11 @@ class Retention:
         self._integrity.schedule_repairs(part)
         return evicted
 
-    async def whole(self, part: PartitionId, start: int, stop: int) -> bool:
+    async def verify_remote_range(self, part: PartitionId, start: int, stop: int) -> bool:
         """Return whether a listing shows intact copies of all of [start, stop). Raises RemoteUnavailable."""
         view = self._context.views.get(part)
         if view is None or not await self._may_delete():
-            reason = self.trouble() or self._context.claim_status.why_not_owned
+            reason = self.blocking_reason() or self._context.claim_status.why_not_owned
             raise RemoteUnavailable(f"{self._context.views.name_of(part)}: {reason}")
         await require_ranged_reads(self._context)
         rows = self._context.catalog.committed(part, start, stop)
@@ -161,7 +161,9 @@ class Retention:
         if settings.retention_ms is None and settings.retention_bytes is None:
             return
         remote_bytes = 0 if settings.retention_bytes is None else catalog.bytes_above(view.id, view.log_start)
-        if not may_let_go(view, catalog.oldest_above(view.id, view.log_start), remote_bytes, now_ms=now_ms):
+        if not may_have_expired_segments(
+            view, catalog.oldest_above(view.id, view.log_start), remote_bytes, now_ms=now_ms
+        ):
             return  # the common case, which avoids reading all rows
         target = log_start_target(view, catalog.views(view.id), now_ms=now_ms)
         if target > view.log_start:
@@ -169,18 +171,18 @@ class Retention:
             if log_start == view.log_start:
                 return
             log.info("log start moved by retention", extra={"partition": str(view.name), "log_start": log_start})
-            self.log_start_is(view.id, log_start)
+            self.record_log_start(view.id, log_start)
 
-    def log_start_is(self, part: PartitionId, log_start: int) -> None:
+    def record_log_start(self, part: PartitionId, log_start: int) -> None:
         """Record an offset that the broker has persisted, and release the segments below it for deletion."""
         moved = self._context.catalog.set_log_start(part, log_start)
         released = self._context.catalog.release(part, log_start, self._context.now_ms()) if log_start else 0
         if moved or released:
-            self._context.tell(part)
+            self._context.notify_broker(part)
 
     def _local_target(self, view: PartitionView, *, everything: bool, lost: Collection[Uuid] | None = None) -> int:
         """Return the offset below which local segments may be evicted. *lost* overrides the recorded losses."""
-        copies = self._intact_copies(view) if lost is None else ahead.copies(self._context.catalog, view, lost)
+        copies = self._intact_copies(view) if lost is None else ahead.intact_copies(self._context.catalog, view, lost)
         return local_start_target(
             view,
             [(copy.base, copy.next_base) for copy in copies],
@@ -189,22 +191,28 @@ class Retention:
             given_up=self._truncated_end(view, copies),
         )
 
-    def evictable_now(self, view: PartitionView) -> list[SegmentView]:
+    def evictable_unchecked(self, view: PartitionView) -> list[SegmentView]:
         """Return the segments that have an intact remote copy according to the catalog, without asking the bucket."""
         target = self._local_target(view, everything=True)
         return [segment for segment in view.closed if segment.next_base <= target]
 
     def _intact_copies(self, view: PartitionView) -> list[SegmentView]:
-        return ahead.copies(self._context.catalog, view, {loss.segment_id for loss in self._context.losses.of(view.id)})
+        return ahead.intact_copies(
+            self._context.catalog, view, {loss.segment_id for loss in self._context.losses.of(view.id)}
+        )
 
     def _truncated_end(self, view: PartitionView, copies: Sequence[SegmentView]) -> int:
         """Return the end of the local segments that lost records after upload. They are evicted regardless of age.
 
         Sizes are compared only once the log is reconciled, because a diverged log must be quarantined instead.
         """
-        return thin_to(view, copies) if self._context.ownership.is_log_reconciled(view) else view.local_start
+        return (
+            truncated_segments_end(view, copies)
+            if self._context.ownership.is_log_reconciled(view)
+            else view.local_start
+        )
 
-    def has_lost(self, view: PartitionView) -> bool:
+    def detect_local_truncation(self, view: PartitionView) -> bool:
         """Return True, at most once per run, if local segments have lost records. The caller then calls `apply_now`."""
         is_reconciled = self._context.ownership.is_log_reconciled(view)
         if not is_reconciled or view.id in self._compared or not view.settings.remote_storage_enable:
@@ -215,33 +223,33 @@ class Retention:
         log.warning("local segments are smaller than their remote copies", extra={"partition": str(view.name)})
         return True
 
-    async def look_now(self, part: PartitionId) -> None:
+    async def apply_now(self, part: PartitionId) -> None:
         if await self._may_delete():
-            await self.partition(part)
+            await self.apply(part)
 
-    async def outlooks(self, within_ms: int, topic: str | None = None) -> tuple[Outlook, ...]:
+    async def preview(self, within_ms: int, topic: str | None = None) -> tuple[RetentionPreview, ...]:
         """Preview the deletions of the next *within_ms*, from the catalog alone."""
         catalog, views = self._context.catalog, self._context.views
-        found: list[Outlook] = []
+        found: list[RetentionPreview] = []
         rows = 0
         for row in catalog.partitions():
             if topic is not None and row.topic != topic:
                 continue
             view = views.get(row.part)
             if view is None or not view.settings.remote_storage_enable:
-                preview = ahead.look_at_released(catalog, row, deleted=view is None)
+                preview = ahead.preview_released(catalog, row, deleted=view is None)
             else:
                 preview = self._preview_partition(view, within_ms)
             rows += len(preview.rows)
             if not preview.is_empty:
-                found.append(preview if rows <= MOST_ROWS_IN_ALL else preview.without_rows)
+                found.append(preview if rows <= MAX_TOTAL_ROWS else preview.without_rows)
             await asyncio.sleep(0)
         return tuple(found)
 
-    def _preview_partition(self, view: PartitionView, within_ms: int) -> Outlook:
+    def _preview_partition(self, view: PartitionView, within_ms: int) -> RetentionPreview:
         copies, now_ms = self._intact_copies(view), self._context.clock.now_ms()
         truncated_end = self._truncated_end(view, copies)
-        return ahead.look(
+        return ahead.preview_partition(
             self._context.catalog, view, copies, now_ms=now_ms, within_ms=within_ms, given_up=truncated_end
         )
 
@@ -252,7 +260,7 @@ class Retention:
             return []
         await require_ranged_reads(self._context)
         rows = self._context.catalog.committed(view.id, view.closed[0].base, target)
-        if any(row.lacks_records for row in rows) and not await self._publisher.is_told(view.id):
+        if any(row.lacks_records for row in rows) and not await self._publisher.ensure_head_current(view.id):
             return []  # the head must first record empty segments, and any loss that the local indexes prove
         await self._integrity.check_segments(view, rows)
         target = min(target, self._local_target(view, everything=everything))

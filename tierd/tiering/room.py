@@ -11,7 +11,7 @@ from pathlib import Path
 
 from tierd.base.clock import Clock
 from tierd.config.topic import MIB
-from tierd.storage.reserve import is_scarce
+from tierd.storage.reserve import is_low_on_space
 from tierd.storage.view import SegmentView
 
 log = logging.getLogger(__name__)
@@ -26,7 +26,7 @@ class _Measurement:
     scarce: bool
 
 
-class Room:
+class DiskSpaceMonitor:
     """Tracks each data directory separately. Event loop thread only."""
 
     def __init__(self, limit_bytes: int | None, clock: Clock, free_bytes: Callable[[Path], int]) -> None:
@@ -35,7 +35,7 @@ class Room:
         self._free_bytes = free_bytes
         self._measurements: dict[Path, _Measurement] = {}
 
-    def scarce(self, directory: Path) -> bool:
+    def is_low(self, directory: Path) -> bool:
         """Measure at most once per second. On an error, keep the previous state: the broker handles disk failures."""
         if not self.limit_bytes:
             return False
@@ -48,16 +48,16 @@ class Room:
         except OSError as error:
             log.warning("cannot determine free disk space: %s", error, extra={"directory": str(directory)})
             return was_low
-        is_low = is_scarce(free_bytes, self.limit_bytes, before=was_low)
+        is_low = is_low_on_space(free_bytes, self.limit_bytes, before=was_low)
         self._measurements[directory] = _Measurement(now_ms, free_bytes, is_low)
         if is_low != was_low:
             message = "low disk space: evicting uploaded segments early" if is_low else "disk space has recovered"
             log.warning(message, extra={"directory": str(directory), "free_bytes": free_bytes})
         return is_low
 
-    def note(self, directory: Path, backlog: Iterable[tuple[str, SegmentView]]) -> str | None:
+    def status_note(self, directory: Path, backlog: Iterable[tuple[str, SegmentView]]) -> str | None:
         """Return a status line if *directory* is low on space. *backlog* has its segments that await upload."""
-        if not self.scarce(directory):
+        if not self.is_low(directory):
             return None
         by_name: dict[str, int] = {}
         for name, segment in backlog:

@@ -13,13 +13,21 @@ from itertools import groupby
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import KeyMissing, NotFound, PreconditionFailed
-from tierd.remote.manifest import parse_manifest, with_data_key
+from tierd.remote.manifest import parse_manifest, replace_data_key
 from tierd.tiering.lifecycle import CopyState
 from tierd.tiering.losses import list_objects
 from tierd.tiering.ownership import COMMIT_WITHIN_MS
 from tierd.tiering.rows import CatalogSegment
-from tierd.tiering.state import TierState
-from tierd.tiering.verbs import KeyUse, Outcome, PlannedRow, Report, VerbProgress, VerbResult, unclaimed
+from tierd.tiering.state import TiererContext
+from tierd.tiering.verbs import (
+    CommandProgress,
+    CommandResult,
+    KeyUsage,
+    Outcome,
+    PlannedRow,
+    ProgressCallback,
+    result_if_unclaimed,
+)
 
 log = logging.getLogger(__name__)
 
@@ -27,14 +35,14 @@ _BATCH_SIZE = 16
 _MAX_ATTEMPTS = 3
 
 
-class Rotation:
+class KeyRotation:
     """Event loop thread only; bucket requests run in threads."""
 
-    def __init__(self, context: TierState) -> None:
+    def __init__(self, context: TiererContext) -> None:
         self._context = context
         self._running = asyncio.Lock()
 
-    def uses(self) -> tuple[KeyUse, ...]:
+    def list_keys(self) -> tuple[KeyUsage, ...]:
         """Return the keys in the key ring and any other keys that segments still use, sorted by id.
 
         The counts are complete only while this process owns the bucket. In watch mode other nodes write segments too.
@@ -42,7 +50,7 @@ class Rotation:
         files = {path.stem: str(path) for path in self._context.options.remote.encryption.key_files}
         uses, ring = self._context.catalog.key_uses(), self._context.bucket.ring
         return tuple(
-            KeyUse(
+            KeyUsage(
                 key_id=key_id,
                 file=files.get(key_id),
                 active=key_id == ring.active,
@@ -53,12 +61,12 @@ class Rotation:
             for key_id in sorted({*ring.ids, *uses})
         )
 
-    async def plan(self) -> VerbResult:
+    async def plan(self) -> CommandResult:
         """Return what `rotate` would do, without changing anything."""
         active, refusal = self._check_preconditions()
         if refusal is not None:
             return refusal
-        rows = self._context.catalog.under_other_keys(active)
+        rows = self._context.catalog.segments_with_other_keys(active)
         planned, missing = [], []
         for part, group in groupby(rows, lambda row: row.remote.part):
             segments = list(group)
@@ -68,8 +76,8 @@ class Rotation:
             try:
                 missing += await self._context.blocking(partial(self._find_missing_manifests, segments))
             except RemoteUnavailable as error:
-                return VerbResult(outcome=Outcome.UNAVAILABLE, detail=str(error))
-        return VerbResult(
+                return CommandResult(outcome=Outcome.UNAVAILABLE, detail=str(error))
+        return CommandResult(
             outcome=Outcome.FAILED if missing else Outcome.DONE,
             detail=f"{len(missing)} segments would keep their old key: {missing[0]}" if missing else "",
             segments=len(rows),
@@ -77,21 +85,21 @@ class Rotation:
             planned=tuple(planned),
         )
 
-    async def rotate(self, report: Report) -> VerbResult:
+    async def rotate(self, report: ProgressCallback) -> CommandResult:
         """Rewrap all data keys that are not wrapped with the active key."""
         async with self._running:
             active, refused = self._check_preconditions()
             return await self._rotate(active, report) if refused is None else refused
 
-    async def _rotate(self, active: str, report: Report) -> VerbResult:
-        rows = self._context.catalog.under_other_keys(active)
+    async def _rotate(self, active: str, report: ProgressCallback) -> CommandResult:
+        rows = self._context.catalog.segments_with_other_keys(active)
         done: list[CatalogSegment] = []
         failed: list[CorruptFile | KeyMissing] = []
         total = sum(row.remote.log_bytes for row in rows)
         outcome, detail = Outcome.DONE, ""
         for batch in _batches(rows):
             if not await self._context.ownership.verify(COMMIT_WITHIN_MS):
-                lost = unclaimed(self._context.claim)
+                lost = result_if_unclaimed(self._context.claim)
                 outcome, detail = Outcome.UNAVAILABLE, "the bucket is not responding"
                 if lost is not None:
                     outcome, detail = lost.outcome, lost.detail
@@ -108,22 +116,22 @@ class Rotation:
                 else:
                     done.append(row)
             size = sum(row.remote.log_bytes for row in done)
-            report(VerbProgress(len(done), len(rows), size, total))
+            report(CommandProgress(len(done), len(rows), size, total))
             if outcome is not Outcome.DONE:
                 break
         if failed and outcome is Outcome.DONE:
             outcome, detail = Outcome.FAILED, f"{len(failed)} segments keep their old key: {failed[0]}"
         size = sum(row.remote.log_bytes for row in done)
         log.info("rewrapped data keys", extra={"key": active, "segments": len(done), "of": len(rows)})
-        return VerbResult(outcome=outcome, detail=detail, segments=len(done), bytes=size)
+        return CommandResult(outcome=outcome, detail=detail, segments=len(done), bytes=size)
 
-    def _check_preconditions(self) -> tuple[str, VerbResult | None]:
+    def _check_preconditions(self) -> tuple[str, CommandResult | None]:
         """Return the id of the active key, and the command's result if rotation is not possible now."""
         active = self._context.bucket.ring.active
         if active is None:
             detail = "cannot rotate keys: remote.encryption.key.active is not set"
-            return "", VerbResult(outcome=Outcome.FAILED, detail=detail)
-        return active, unclaimed(self._context.claim)
+            return "", CommandResult(outcome=Outcome.FAILED, detail=detail)
+        return active, result_if_unclaimed(self._context.claim)
 
     # --- blocking ----------------------------------------------------------------------------------------------------
     def _rewrap(self, row: CatalogSegment, active: str) -> None:
@@ -140,12 +148,12 @@ class Rotation:
             if encryption is None:
                 raise CorruptFile(key, 0, "the segment is encrypted, but its manifest names no key")
             if encryption.key_id != active:
-                raw = with_data_key(raw, bucket.ring.rewrap(encryption.data_key, active, key))
+                raw = replace_data_key(raw, bucket.ring.rewrap(encryption.data_key, active, key))
                 try:
                     bucket.store.put(key, raw, crc32c=crc32c(raw), metadata=info.metadata, if_match=info.etag)
                 except PreconditionFailed:
                     continue  # deleted concurrently, or already rewrapped by a request whose response was lost
-            self._context.catalog.rewrapped(row, active, len(raw))
+            self._context.catalog.record_rewrap(row, active, len(raw))
             return
         raise RemoteUnavailable(f"{key}: the server rejected {_MAX_ATTEMPTS} conditional writes in a row")
 

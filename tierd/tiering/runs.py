@@ -14,7 +14,7 @@ from tierd.remote.failures import error_text, printable
 from tierd.remote.owner import OwnerClaim, TopicStart
 from tierd.tiering.catalog import HELD_EPOCH, Catalog
 from tierd.tiering.divergence import add_unclaimed, forget_unclaimed
-from tierd.tiering.opening import Surveyed
+from tierd.tiering.opening import Reconciliation
 from tierd.tiering.options import OpenRequest
 
 _LAST, _RUN = "last_epoch", "run"
@@ -59,7 +59,7 @@ def new_run(
         topics=_first_appends(catalog, request, outside),
         waiting=waiting,
     )
-    note_run(catalog, run)
+    save_run(catalog, run)
     return run
 
 
@@ -69,7 +69,7 @@ def _copied_epochs(catalog: Catalog) -> list[int]:
     return [epoch for epoch in found if epoch is not None]
 
 
-def unvouched(catalog: Catalog, request: OpenRequest) -> list[PartitionId]:
+def partitions_with_unknown_end(catalog: Catalog, request: OpenRequest) -> list[PartitionId]:
     """Return the tiered partitions that are not in the catalog, because it was lost or the data came from elsewhere.
 
     The bucket may be ahead of the disk for these, and an offset must never be assigned twice.
@@ -79,7 +79,7 @@ def unvouched(catalog: Catalog, request: OpenRequest) -> list[PartitionId]:
     ]
 
 
-def vouched(run: Run, catalog: Catalog, request: OpenRequest) -> Run:
+def resolve_waiting_partitions(run: Run, catalog: Catalog, request: OpenRequest) -> Run:
     """Set the first appends of the waiting partitions, now that their remote end offsets are known."""
     known = {start.topic_id: start for start in run.topics}
     waiting: dict[Uuid, list[int]] = {}
@@ -120,7 +120,7 @@ NEVER = 2**63 - 1
 def _first_appends(
     catalog: Catalog, request: OpenRequest, outside: Collection[PartitionId] = ()
 ) -> tuple[TopicStart, ...]:
-    if request.only_copies:
+    if request.is_import:
         return ()
     topics: dict[Uuid, str] = {state.topic_id: state.topic for state in request.topics if state.deleted_ms is None}
     firsts: dict[PartitionId, int] = {}
@@ -144,7 +144,7 @@ def _first_appends(
     )
 
 
-def note_run(catalog: Catalog, run: Run) -> None:
+def save_run(catalog: Catalog, run: Run) -> None:
     starts = [
         [start.topic, str(start.topic_id), sorted(start.first_append.items())]
         for start in run.topics
@@ -158,7 +158,7 @@ def note_run(catalog: Catalog, run: Run) -> None:
         forget_unclaimed(catalog)
 
 
-def noted_run(catalog: Catalog, incarnation: Uuid) -> Run | None:
+def load_run(catalog: Catalog, incarnation: Uuid) -> Run | None:
     """Return the saved run if it belongs to *incarnation*."""
     raw = catalog.get(_RUN)
     run = None if raw is None else _parse(raw)
@@ -180,7 +180,7 @@ def _parse(raw: str) -> Run:
     )
 
 
-def claim_of(run: Run, request: OpenRequest, now_ms: int) -> OwnerClaim:
+def build_claim(run: Run, request: OpenRequest, now_ms: int) -> OwnerClaim:
     identity = request.identity
     return OwnerClaim(
         epoch=run.epoch,
@@ -192,7 +192,7 @@ def claim_of(run: Run, request: OpenRequest, now_ms: int) -> OwnerClaim:
     )
 
 
-def why_lost(run: Run, reconciliation: Surveyed, catalog: Catalog, request: OpenRequest) -> str | None:
+def find_claim_conflict(run: Run, reconciliation: Reconciliation, catalog: Catalog, request: OpenRequest) -> str | None:
     """Return why a run that started while the bucket was unreachable cannot claim it, or None if it can."""
     newest = reconciliation.newest
     if newest is not None and newest.incarnation != run.incarnation:
@@ -201,7 +201,7 @@ def why_lost(run: Run, reconciliation: Surveyed, catalog: Catalog, request: Open
             return f"the bucket is claimed by {newest.describe()}"
     if run.held:
         return None
-    claim = claim_of(run, request, 0)
+    claim = build_claim(run, request, 0)
     for row in catalog.partitions():
         first = claim.first_append(row.part)
         if first is not None and row.copied_to is not None and row.copied_to > first:

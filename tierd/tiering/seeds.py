@@ -6,16 +6,16 @@ from functools import partial
 from typing import TypeVar
 
 from tierd.base.errors import CorruptFile
-from tierd.remote.body import body_of
+from tierd.remote.body import create_chunk_decoder
 from tierd.remote.errors import NotFound, ObjectArchived, RequestRefused
 from tierd.remote.manifest import parse_manifest
 from tierd.remote.open import Bucket
-from tierd.remote.reread import reread
+from tierd.remote.reread import retry_if_corrupt
 from tierd.storage.epochs import EpochEntry, encode_epochs, parse_epochs
-from tierd.storage.producers import Producers
+from tierd.storage.producers import ProducerStateManager
 from tierd.storage.snapshot import ProducerEntry, encode_snapshot, parse_snapshot
-from tierd.storage.view import Seed
-from tierd.tiering.batches import remote_batches, replayed
+from tierd.storage.view import LogSeed
+from tierd.tiering.batches import remote_batches, replay_producers
 from tierd.tiering.segments import RemoteSegment
 
 log = logging.getLogger(__name__)
@@ -26,7 +26,7 @@ _MAX_REPLAYED_SEGMENTS = 3
 """The maximum number of segments to replay when their producer snapshots are lost."""
 
 
-def seed_of(bucket: Bucket, segments: Sequence[RemoteSegment]) -> Seed:
+def load_seed(bucket: Bucket, segments: Sequence[RemoteSegment]) -> LogSeed:
     """Return the state at the end of *segments*, which are all committed segments of a partition, ascending.
 
     If the last snapshot is missing or corrupt, replay the batches since an earlier one. Blocking. Raises
@@ -44,18 +44,18 @@ def seed_of(bucket: Bucket, segments: Sequence[RemoteSegment]) -> Seed:
             break
         since.insert(0, segment)
     for segment in since:
-        entries = _unless_lost(partial(reread, partial(_replay_segment, bucket, segment, entries))) or entries
-    return seed_from(entries, with_objects)
+        entries = _unless_lost(partial(retry_if_corrupt, partial(_replay_segment, bucket, segment, entries))) or entries
+    return build_seed(entries, with_objects)
 
 
-def seed_from(producers: Iterable[ProducerEntry], segments: Sequence[RemoteSegment]) -> Seed:
+def build_seed(producers: Iterable[ProducerEntry], segments: Sequence[RemoteSegment]) -> LogSeed:
     """Build a seed from *producers* and the leader epochs in the segments' manifests."""
     starts: dict[int, int] = {}
     for segment in segments:
         for entry in segment.epochs:
             starts.setdefault(entry.epoch, entry.start)
     epochs = [EpochEntry(epoch, start) for epoch, start in sorted(starts.items())]
-    return Seed(snapshot=encode_snapshot(list(producers)), leader_epochs=encode_epochs(epochs))
+    return LogSeed(snapshot=encode_snapshot(list(producers)), leader_epochs=encode_epochs(epochs))
 
 
 def _unless_lost(read: Callable[[], T]) -> T | None:
@@ -69,26 +69,28 @@ def _unless_lost(read: Callable[[], T]) -> T | None:
 
 
 def _replay_segment(bucket: Bucket, segment: RemoteSegment, before: Iterable[ProducerEntry]) -> list[ProducerEntry]:
-    return replayed(Producers.from_entries(before, 0), remote_batches(bucket, segment)).entries()
+    return replay_producers(ProducerStateManager.from_entries(before, 0), remote_batches(bucket, segment)).entries()
 
 
-def read_seed(bucket: Bucket, last: RemoteSegment) -> Seed:
+def read_seed(bucket: Bucket, last: RemoteSegment) -> LogSeed:
     """Read the seed in the `.indexes` object of *last*. Raises CorruptFile, KeyMissing and the store's errors."""
-    return reread(partial(_read_once, bucket, last))
+    return retry_if_corrupt(partial(_read_once, bucket, last))
 
 
-def _read_once(bucket: Bucket, last: RemoteSegment) -> Seed:
+def _read_once(bucket: Bucket, last: RemoteSegment) -> LogSeed:
     snapshot, epochs = last.layout.producer_snapshot, last.layout.leader_epoch
     raw = bucket.store.get(last.indexes_key, snapshot.start, epochs.stop)
     if len(raw) != epochs.stop - snapshot.start:
         raise CorruptFile(
             last.indexes_key, snapshot.start + len(raw), f"object is truncated; expected at least {epochs.stop} bytes"
         )
-    found = Seed(snapshot=raw[: snapshot.length], leader_epochs=raw[epochs.start - snapshot.start :])
+    found = LogSeed(snapshot=raw[: snapshot.length], leader_epochs=raw[epochs.start - snapshot.start :])
     if last.key_id is not None:
         key = last.manifest_key
-        unseal = body_of(parse_manifest(bucket.store.get(key), key), bucket.ring, key).transform.restore_index
-        found = Seed(
+        unseal = create_chunk_decoder(
+            parse_manifest(bucket.store.get(key), key), bucket.ring, key
+        ).transform.restore_index
+        found = LogSeed(
             snapshot=unseal(found.snapshot, last.indexes_key, snapshot.start),
             leader_epochs=unseal(found.leader_epochs, last.indexes_key, epochs.start),
         )

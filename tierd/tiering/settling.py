@@ -4,12 +4,14 @@ from tierd.base.clock import Clock
 from tierd.remote.keys import SegmentName
 from tierd.remote.open import Bucket
 from tierd.tiering.catalog import Catalog
-from tierd.tiering.intake import committed_row
+from tierd.tiering.intake import fetch_committed_row
 from tierd.tiering.lifecycle import CopyState
 from tierd.tiering.rows import CatalogSegment
 
 
-def settle(bucket: Bucket, catalog: Catalog, clock: Clock, row: CatalogSegment, settle_ms: int) -> CopyState:
+def resolve_interrupted_upload(
+    bucket: Bucket, catalog: Catalog, clock: Clock, row: CatalogSegment, settle_ms: int
+) -> CopyState:
     """Resolve a COPY_STARTED row whose upload is no longer running. It is committed if a matching manifest exists.
 
     Otherwise its objects are deleted after *settle_ms*, when no request can still take effect. Raises
@@ -17,10 +19,10 @@ def settle(bucket: Bucket, catalog: Catalog, clock: Clock, row: CatalogSegment, 
     """
     remote = row.remote
     name = SegmentName(remote.topic, remote.part.topic_id, remote.part.partition, remote.base, remote.segment_id)
-    found = committed_row(bucket.store, name, remote.stem)
+    found = fetch_committed_row(bucket.store, name, remote.stem)
     if found is not None:
-        catalog.finished(found)
+        catalog.mark_copy_finished(found)
         return CopyState.COPY_FINISHED
     server_ms = bucket.store.now_ms()
-    catalog.deleting(row, due_ms=(clock.now_ms() if server_ms is None else server_ms) + settle_ms)
+    catalog.mark_delete_started(row, due_ms=(clock.now_ms() if server_ms is None else server_ms) + settle_ms)
     return CopyState.DELETE_STARTED

@@ -11,7 +11,7 @@ from tierd.base.errors import CorruptFile
 from tierd.remote.indexes import IndexFiles
 from tierd.remote.manifest import EpochStart
 from tierd.storage import names
-from tierd.storage.aborted import AbortedEntries
+from tierd.storage.aborted import AbortedTransactions
 from tierd.storage.batch import ControlType, parse_control
 from tierd.storage.epochs import EpochEntry, encode_epochs, parse_epochs
 from tierd.storage.header import HEADER_BYTES, NO_TIMESTAMP, parse_header
@@ -23,21 +23,21 @@ from tierd.storage.txn_rebuild import find_aborted
 from tierd.storage.txnindex import AbortedEntry, encode_txn_index
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.snapshots import snapshot_at
-from tierd.tiering.walk import BatchAt, SegmentWalker, walk_file
+from tierd.tiering.walk import BatchValidator, PositionedBatch, validate_file
 
 
 @dataclass(frozen=True, slots=True)
-class Sidecars:
+class SegmentIndexes:
     files: IndexFiles
     epochs: tuple[EpochStart, ...]
     """The leader epochs in the segment, with start offsets clipped to its base."""
 
 
-def load(view: PartitionView, segment: SegmentView, validator: SegmentWalker) -> Sidecars:
+def load_indexes(view: PartitionView, segment: SegmentView, validator: BatchValidator) -> SegmentIndexes:
     """Load the indexes of a closed segment that *validator* has read. Blocking. Raises CorruptFile, OSError."""
     offset, timestamp = _offset_and_time_indexes(view, segment, validator)
     entries = _leader_epochs(view.directory, segment, validator, view.log_start)
-    return Sidecars(
+    return SegmentIndexes(
         IndexFiles(
             offset=offset,
             timestamp=timestamp,
@@ -50,7 +50,7 @@ def load(view: PartitionView, segment: SegmentView, validator: SegmentWalker) ->
 
 
 def _offset_and_time_indexes(
-    view: PartitionView, segment: SegmentView, validator: SegmentWalker
+    view: PartitionView, segment: SegmentView, validator: BatchValidator
 ) -> tuple[bytes, bytes]:
     """Return the offset and time indexes without padding. Rebuild both if either is missing or inconsistent."""
     directory, base = view.directory, segment.base
@@ -59,16 +59,16 @@ def _offset_and_time_indexes(
         offsets = OffsetEntries.from_bytes(index.read_bytes(), base, str(index), segment.size_bytes)
         times = TimeEntries.from_bytes(time_index.read_bytes(), base, str(time_index), segment.next_base)
     except (FileNotFoundError, CorruptFile):
-        offset, timestamp = rebuild(directory, segment, view.settings.index_interval_bytes)
+        offset, timestamp = rebuild_indexes(directory, segment, view.settings.index_interval_bytes)
         return offset, timestamp + _entry_after_log(time_index, segment, validator)
     beyond = len(offsets) and base + offsets.relatives[-1] >= segment.next_base
     has_timestamps = validator.largest_ms is not None and validator.largest_ms >= 0
     if beyond or (has_timestamps and not len(times)):
-        return rebuild(directory, segment, view.settings.index_interval_bytes)
+        return rebuild_indexes(directory, segment, view.settings.index_interval_bytes)
     return offsets.to_bytes(), times.to_bytes()
 
 
-def _entry_after_log(time_index: Path, segment: SegmentView, validator: SegmentWalker) -> bytes:
+def _entry_after_log(time_index: Path, segment: SegmentView, validator: BatchValidator) -> bytes:
     """The last entry of the original time index, if it refers to a record after the last batch.
 
     It proves that the log was truncated, so a rebuilt index keeps it for `verify`.
@@ -94,7 +94,7 @@ class _IndexBuilder:
         self.offsets = bytearray()
         self.times = bytearray()
 
-    def add(self, batch: BatchAt) -> None:
+    def add(self, batch: PositionedBatch) -> None:
         header = batch.header
         if self._running is None or header.max_timestamp_ms > self._running[0]:
             self._running = (header.max_timestamp_ms, header.last_offset)
@@ -111,20 +111,20 @@ class _IndexBuilder:
             self._last_ms = self._running[0]
 
 
-def rebuild(directory: Path, segment: SegmentView, interval_bytes: int) -> tuple[bytes, bytes]:
+def rebuild_indexes(directory: Path, segment: SegmentView, interval_bytes: int) -> tuple[bytes, bytes]:
     """Build the offset and time indexes from the segment's batches."""
     path = directory / names.log_file(segment.base)
     builder = _IndexBuilder(segment.base, interval_bytes)
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        walk_file(fd, segment.size_bytes, SegmentWalker(segment.base, segment.next_base, str(path), builder.add))
+        validate_file(fd, segment.size_bytes, BatchValidator(segment.base, segment.next_base, str(path), builder.add))
     finally:
         os.close(fd)
     builder.close()
     return bytes(builder.offsets), bytes(builder.times)
 
 
-def _transaction_index(directory: Path, segment: SegmentView, validator: SegmentWalker) -> bytes | None:
+def _transaction_index(directory: Path, segment: SegmentView, validator: BatchValidator) -> bytes | None:
     """Return the transaction index. Rebuild it if it is corrupt or lacks an abort, which would expose aborted records.
 
     Raise CorruptFile if it cannot be rebuilt from the log.
@@ -143,7 +143,7 @@ def _known_aborts(directory: Path, segment: SegmentView) -> list[AbortedEntry] |
     """Read the transaction index. Return None if it is corrupt."""
     path = directory / names.txn_index_file(segment.base)
     try:
-        entries = AbortedEntries.from_bytes(path.read_bytes(), segment.base, str(path), segment.next_base)
+        entries = AbortedTransactions.from_bytes(path.read_bytes(), segment.base, str(path), segment.next_base)
     except FileNotFoundError:
         return []
     except CorruptFile:
@@ -151,7 +151,7 @@ def _known_aborts(directory: Path, segment: SegmentView) -> list[AbortedEntry] |
     return list(entries.since(segment.base))
 
 
-def _has_unindexed_abort(directory: Path, segment: SegmentView, validator: SegmentWalker, known: set[int]) -> bool:
+def _has_unindexed_abort(directory: Path, segment: SegmentView, validator: BatchValidator, known: set[int]) -> bool:
     """Return whether the segment has an abort marker that is not in *known*, possibly of an empty transaction."""
     path = directory / names.log_file(segment.base)
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
@@ -172,7 +172,9 @@ def _has_unindexed_abort(directory: Path, segment: SegmentView, validator: Segme
         os.close(fd)
 
 
-def _leader_epochs(directory: Path, segment: SegmentView, validator: SegmentWalker, log_start: int) -> list[EpochEntry]:
+def _leader_epochs(
+    directory: Path, segment: SegmentView, validator: BatchValidator, log_start: int
+) -> list[EpochEntry]:
     """Return the checkpoint's epochs that start before the segment ends. Use the batches' epochs where it lacks
     them."""
     try:

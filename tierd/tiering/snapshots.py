@@ -10,11 +10,11 @@ from pathlib import Path
 from tierd.base.errors import CorruptFile
 from tierd.storage import names
 from tierd.storage.batch import parse_control
-from tierd.storage.producers import Producers
+from tierd.storage.producers import ProducerStateManager
 from tierd.storage.records import iter_records
 from tierd.storage.snapshot import encode_snapshot, parse_snapshot
 from tierd.storage.view import SegmentView
-from tierd.tiering.walk import BatchAt, SegmentWalker, walk_file
+from tierd.tiering.walk import BatchValidator, PositionedBatch, validate_file
 
 
 def snapshot_at(directory: Path, closed: Iterable[SegmentView], offset: int) -> bytes:
@@ -24,27 +24,27 @@ def snapshot_at(directory: Path, closed: Iterable[SegmentView], offset: int) -> 
         return stored
     below = [segment for segment in sorted(closed, key=lambda candidate: candidate.base) if segment.next_base <= offset]
     replayed: list[SegmentView] = []
-    producers = Producers()
+    producers = ProducerStateManager()
     while below:
         replayed.insert(0, below.pop())
         before = _read(directory, replayed[0].base)
         if before is not None:
-            producers = Producers.from_entries(parse_snapshot(before), seen_ms=0)
+            producers = ProducerStateManager.from_entries(parse_snapshot(before), seen_ms=0)
             break
     for segment in replayed:
         replay(directory, segment, producers)
     return encode_snapshot(producers.entries())
 
 
-def replay(directory: Path, segment: SegmentView, producers: Producers) -> None:
+def replay(directory: Path, segment: SegmentView, producers: ProducerStateManager) -> None:
     """Apply the segment's batches to *producers*."""
     path = directory / names.log_file(segment.base)
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        walker = SegmentWalker(
+        walker = BatchValidator(
             segment.base, segment.next_base, str(path), lambda batch: _advance(producers, batch, fd, str(path))
         )
-        walk_file(fd, segment.size_bytes, walker)
+        validate_file(fd, segment.size_bytes, walker)
     finally:
         os.close(fd)
 
@@ -60,7 +60,7 @@ def _read(directory: Path, offset: int) -> bytes | None:
     return raw
 
 
-def _advance(producers: Producers, batch: BatchAt, fd: int, where: str) -> None:
+def _advance(producers: ProducerStateManager, batch: PositionedBatch, fd: int, where: str) -> None:
     header = batch.header
     if not header.has_producer:
         return

@@ -23,10 +23,10 @@ from tierd.remote.heads import read_head
 from tierd.remote.view import ClaimState
 from tierd.tiering import deletion
 from tierd.tiering.lifecycle import CopyState
-from tierd.tiering.publish import Publisher
-from tierd.tiering.retention import Retention
+from tierd.tiering.publish import MetadataPublisher
+from tierd.tiering.retention import RetentionManager
 from tierd.tiering.rows import CatalogSegment
-from tierd.tiering.state import TierState
+from tierd.tiering.state import TiererContext
 
 log = logging.getLogger(__name__)
 
@@ -34,7 +34,7 @@ log = logging.getLogger(__name__)
 class SpaceReclaimer:
     """Event loop thread only."""
 
-    def __init__(self, context: TierState, retention: Retention, publisher: Publisher) -> None:
+    def __init__(self, context: TiererContext, retention: RetentionManager, publisher: MetadataPublisher) -> None:
         self._context = context
         self._retention = retention
         self._publisher = publisher
@@ -42,7 +42,7 @@ class SpaceReclaimer:
     async def tick(self) -> None:
         """Delete expired segments if the bucket is full. Raises the errors of the ownership check."""
         context, epoch = self._context, self._owner_epoch()
-        if epoch is None or context.guard.trouble(context.bucket.store.now_ms()) is not None:
+        if epoch is None or context.clock_guard.blocking_reason(context.bucket.store.now_ms()) is not None:
             return
         for part in list(context.views):
             try:
@@ -70,7 +70,7 @@ class SpaceReclaimer:
         if not context.held:  # regular retention is suspended
             await self._retention.move_log_start(view)
         now_ms = context.now_ms()
-        expired = [row for row in self._retention.deleting.deletable(part, now_ms) if row.remote.size_bytes]
+        expired = [row for row in self._retention.deleter.deletable(part, now_ms) if row.remote.size_bytes]
         interrupted = [
             row
             for row in context.catalog.segments(part, CopyState.DELETE_STARTED)
@@ -79,13 +79,13 @@ class SpaceReclaimer:
         if not expired and not interrupted:
             return
         for row in expired:
-            context.forget(row.remote.segment_id)
+            context.drop_cached(row.remote.segment_id)
         deleted = await context.blocking(partial(self._delete, part, epoch, expired, interrupted))
         context.failures.succeeded(Operation.DELETE, part)
         if deleted:
             fields = {"partition": str(view.name), "segments": deleted}
             log.warning("the bucket is full: deleted expired segments before updating the head", extra=fields)
-            context.tell(part)
+            context.notify_broker(part)
 
     def _delete(
         self, part: PartitionId, epoch: int, expired: Sequence[CatalogSegment], interrupted: Sequence[CatalogSegment]
@@ -94,7 +94,7 @@ class SpaceReclaimer:
         context, bucket = self._context, self._context.bucket
         if expired and not self._end_offset_survives(part, expired[-1]):
             expired = expired[:-1]
-        owner.require_newest(bucket.store, bucket.keys, epoch)
+        owner.check_not_fenced(bucket.store, bucket.keys, epoch)
         rows = [*interrupted, *expired]
         return deletion.delete_segments(bucket, context.catalog, context.refusals, rows, now_ms=context.now_ms())
 

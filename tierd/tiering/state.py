@@ -15,19 +15,19 @@ from tierd.remote.view import Claim, ClaimState, RemotePartition
 from tierd.tiering.catalog import Catalog
 from tierd.tiering.clockguard import ClockGuard
 from tierd.tiering.failure_tracker import FailureTracker
-from tierd.tiering.losses import Losses
+from tierd.tiering.losses import LostSegments
 from tierd.tiering.options import TiererOptions
 from tierd.tiering.ownership import ClaimStatus, Ownership
 from tierd.tiering.partition_views import PartitionViews
 from tierd.tiering.pausing import Pause, read_pause
 from tierd.tiering.ports import LocalTier
-from tierd.tiering.refusals import Refusals
+from tierd.tiering.refusals import RefusedDeletes
 
 Result = TypeVar("Result")
 
 
 @dataclass(slots=True)
-class TierState:
+class TiererContext:
     """Passed to every component. Only the event loop thread modifies it."""
 
     options: TiererOptions
@@ -37,33 +37,33 @@ class TierState:
     local: LocalTier
     threads: Executor
     """Runs blocking calls. Never submit upload parts here: their callers wait in this pool and could deadlock."""
-    guard: ClockGuard
-    losses: Losses
-    create_ownership: InitVar[Callable[["TierState"], Ownership]]
-    forget: Callable[[Uuid], None] = lambda _: None
+    clock_guard: ClockGuard
+    losses: LostSegments
+    create_ownership: InitVar[Callable[["TiererContext"], Ownership]]
+    drop_cached: Callable[[Uuid], None] = lambda _: None
     """Removes a segment from the read caches."""
     failures: FailureTracker = field(default_factory=FailureTracker)
     views: PartitionViews = field(init=False)
     claim_status: ClaimStatus = field(init=False)
     ownership: Ownership = field(init=False)
-    refusals: Refusals = field(init=False)
+    refusals: RefusedDeletes = field(init=False)
     paused: Pause | None = field(init=False)
     """Set by `tierd pause` and cleared by `tierd resume`. Nothing is uploaded while it is set."""
     stopping: bool = False
     node: int | None = None
     """In watch mode, the id of the watched Kafka broker."""
-    rotten: dict[PartitionId, str] = field(default_factory=dict)
+    corrupt_heads: dict[PartitionId, str] = field(default_factory=dict)
     """The parse error of each partition whose head is corrupt."""
-    notes: tuple[str, ...] = ()
+    probe_warnings: tuple[str, ...] = ()
     """Warnings about features that the bucket's server lacks."""
-    set_there: tuple[str, ...] = ()
+    config_warnings: tuple[str, ...] = ()
     """Warnings about harmful bucket configuration, such as lifecycle rules."""
 
-    def __post_init__(self, create_ownership: Callable[["TierState"], Ownership]) -> None:
+    def __post_init__(self, create_ownership: Callable[["TiererContext"], Ownership]) -> None:
         self.views = PartitionViews(self.catalog)
         self.claim_status = ClaimStatus(self.failures, lambda claim: self.local.claim_changed(claim))
         self.ownership = create_ownership(self)
-        self.refusals = Refusals(self.catalog)
+        self.refusals = RefusedDeletes(self.catalog)
         self.failures.add_source(self.refusals.failures)
         self.paused = read_pause(self.options.state_dir / PAUSED)
 
@@ -90,10 +90,10 @@ class TierState:
         topic = view.name.topic if view is not None else row.topic if row is not None else str(part.topic_id)
         self.failures.failed(operation, error, part, topic=topic, partition=part.partition)
 
-    def tell(self, part: PartitionId) -> None:
+    def notify_broker(self, part: PartitionId) -> None:
         """Send the partition's current remote state to the broker."""
         self.local.remote_changed(self.remote(part))
 
     def remote(self, part: PartitionId) -> RemotePartition:
         remote = self.catalog.remote_partition(part)
-        return replace(remote, lost=self.losses.ranges(part), rotten_head=self.rotten.get(part))
+        return replace(remote, lost=self.losses.ranges(part), rotten_head=self.corrupt_heads.get(part))

@@ -6,16 +6,18 @@ from pathlib import Path
 from tierd.base.ids import PartitionId
 from tierd.remote.view import RemoteStatus, Waiting, WaitReason
 from tierd.storage.view import SegmentView
-from tierd.tiering.copying import Copying
-from tierd.tiering.dropping import notes
-from tierd.tiering.room import Room
-from tierd.tiering.state import TierState
+from tierd.tiering.copying import UploadScheduler
+from tierd.tiering.dropping import describe_all_dropped
+from tierd.tiering.room import DiskSpaceMonitor
+from tierd.tiering.state import TiererContext
 
 _YIELD_EVERY = 50
 """The number of partitions to process before yielding to the event loop."""
 
 
-async def statuses(context: TierState, scheduler: Copying, blocking_reason: str | None) -> list[RemoteStatus]:
+async def partition_statuses(
+    context: TiererContext, scheduler: UploadScheduler, blocking_reason: str | None
+) -> list[RemoteStatus]:
     """Return the upload status of each partition. *blocking_reason* says why evictions and deletes are suspended."""
     rows = []
     for row in context.catalog.partitions():
@@ -30,7 +32,7 @@ async def statuses(context: TierState, scheduler: Copying, blocking_reason: str 
     return rows
 
 
-def _oldest_age_ms(context: TierState, scheduler: Copying, part: PartitionId) -> int | None:
+def _oldest_age_ms(context: TiererContext, scheduler: UploadScheduler, part: PartitionId) -> int | None:
     """Return the age of the oldest record that is not uploaded, or None if there is none."""
     view = context.views.get(part)
     if view is None or not view.settings.remote_storage_enable:
@@ -40,18 +42,20 @@ def _oldest_age_ms(context: TierState, scheduler: Copying, part: PartitionId) ->
     return None if since_ms is None else max(0, context.clock.now_ms() - since_ms)
 
 
-def sentences(context: TierState, scheduler: Copying, disk_space: Room, verify_note: str | None) -> list[str]:
+def status_notes(
+    context: TiererContext, scheduler: UploadScheduler, disk_space: DiskSpaceMonitor, verify_note: str | None
+) -> list[str]:
     """Return the messages that are not about one partition. *verify_note* is that of the scheduled verification."""
     waiting: dict[Path, list[tuple[str, SegmentView]]] = {}
     for part, view in context.views.items():
         segments = waiting.setdefault(view.directory.parent, [])
-        if view.settings.remote_storage_enable and disk_space.scarce(view.directory.parent):
+        if view.settings.remote_storage_enable and disk_space.is_low(view.directory.parent):
             segments += [(str(view.name), entry) for entry in scheduler.uncopied(part)]
-    disk_notes = [disk_space.note(path, backlog) for path, backlog in waiting.items()]
+    disk_notes = [disk_space.status_note(path, backlog) for path, backlog in waiting.items()]
     paused = None if context.paused is None else str(context.paused)
     return [
-        *context.notes,
-        *context.set_there,
-        *notes(context),
+        *context.probe_warnings,
+        *context.config_warnings,
+        *describe_all_dropped(context),
         *(entry for entry in (*disk_notes, verify_note, paused) if entry is not None),
     ]

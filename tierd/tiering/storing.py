@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tierd.base.errors import CorruptFile
-from tierd.remote.manifest import Encryption
+from tierd.remote.manifest import ManifestEncryption
 from tierd.remote.transform import Transform
 from tierd.storage import names
 from tierd.storage.header import HEADER_BYTES, BatchHeader, parse_header
@@ -22,9 +22,9 @@ SAMPLES = 256
 
 
 @dataclass(frozen=True, slots=True)
-class Storing:
+class StorageEncoding:
     transform: Transform
-    encryption: Encryption | None
+    encryption: ManifestEncryption | None
     """The wrapped data key, for the manifest."""
     chunk_bytes: int
 

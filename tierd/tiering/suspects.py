@@ -12,12 +12,12 @@ from tierd.remote.keys import ObjectKind, SegmentName
 from tierd.remote.open import Bucket
 from tierd.remote.store import ObjectInfo
 from tierd.tiering.etags import DATA_KINDS, RecordedObject, find_difference, record_etag
-from tierd.tiering.intake import entry_of
+from tierd.tiering.intake import to_head_entry
 from tierd.tiering.lifecycle import CopyState
 from tierd.tiering.rows import CatalogSegment
 from tierd.tiering.segments import RemoteSegment
-from tierd.tiering.state import TierState
-from tierd.tiering.verify.facts import Seen
+from tierd.tiering.state import TiererContext
+from tierd.tiering.verify.facts import SegmentToVerify
 from tierd.tiering.verify.segment import check_segment
 from tierd.tiering.verify.verdicts import Verdict
 
@@ -25,10 +25,10 @@ _RECHECK_MS = 3_600_000
 """A segment that was found intact is not read again for this long, however often it is reported."""
 
 
-class Suspects:
+class ContentChecker:
     """Runs on the event loop; the reads run in a thread."""
 
-    def __init__(self, context: TierState) -> None:
+    def __init__(self, context: TiererContext) -> None:
         self._context = context
         self._stems: dict[PartitionId, set[str]] = {}
         self._verified_ms: dict[Uuid, int] = {}
@@ -46,7 +46,7 @@ class Suspects:
         """Suspect the segment to which the object *key* belongs."""
         self._stems.setdefault(part, set()).add(key.rpartition(".")[0])
 
-    async def look(self, part: PartitionId) -> None:
+    async def check_suspects(self, part: PartitionId) -> None:
         """Read the partition's suspected segments, and its known corrupt ones again. Raises RemoteUnavailable."""
         context, now_ms = self._context, self._context.clock.monotonic_ms()
         stems = self._stems.get(part, set())
@@ -57,15 +57,15 @@ class Suspects:
             segment_id = row.remote.segment_id
             if row.released_ms is not None or not row.remote.size_bytes:
                 continue
-            if not context.losses.is_damaged(segment_id) and (
+            if not context.losses.is_corrupt(segment_id) and (
                 segment_id in missing or row.remote.stem not in stems or self._is_recently_verified(segment_id, now_ms)
             ):
                 continue
-            why = await context.blocking(partial(damage, context.bucket, row))
+            why = await context.blocking(partial(find_corruption, context.bucket, row))
             if why is None:
                 self._verified_ms[segment_id] = now_ms
-            if context.losses.read(part, context.views.name_of(part), row, why):
-                context.tell(part)
+            if context.losses.record_content_check(part, context.views.name_of(part), row, why):
+                context.notify_broker(part)
         self._stems.pop(part, None)
 
     async def check_new_etags(self, rows: Iterable[CatalogSegment], listed: Iterable[ObjectInfo]) -> None:
@@ -79,12 +79,12 @@ class Suspects:
         for row in rows:
             for kind in DATA_KINDS if row.remote.size_bytes else ():
                 recorded = RecordedObject.of(row.remote, kind)
-                if etags.get(recorded.key) == recorded.etag or context.losses.is_damaged(row.remote.segment_id):
+                if etags.get(recorded.key) == recorded.etag or context.losses.is_corrupt(row.remote.segment_id):
                     continue
                 why = await context.blocking(partial(self._compare, row.remote, kind))
                 part = row.remote.part
-                if why is not None and context.losses.read(part, context.views.name_of(part), row, why):
-                    context.tell(part)
+                if why is not None and context.losses.record_content_check(part, context.views.name_of(part), row, why):
+                    context.notify_broker(part)
 
     def _compare(self, segment: RemoteSegment, kind: ObjectKind) -> str | None:
         """Describe how the object differs from what was uploaded; record its ETag if it does not. Blocking."""
@@ -105,7 +105,7 @@ class Suspects:
         return seen_ms is not None and now_ms - seen_ms < _RECHECK_MS
 
 
-def damage(bucket: Bucket, row: CatalogSegment) -> str | None:
+def find_corruption(bucket: Bucket, row: CatalogSegment) -> str | None:
     """Verify the whole segment and return its first fault, or None. Blocking. Raises RemoteUnavailable.
 
     Data that appears corrupt is read twice, to rule out a transfer error.
@@ -116,6 +116,6 @@ def damage(bucket: Bucket, row: CatalogSegment) -> str | None:
         objects = {kind: bucket.store.head(remote.stem + kind) for kind in ObjectKind}
     except NotFound as error:
         return str(error)
-    seen = Seen(name=name, stem=remote.stem, row=row, objects=objects, entry=entry_of(row))
+    seen = SegmentToVerify(name=name, stem=remote.stem, row=row, objects=objects, entry=to_head_entry(row))
     findings = check_segment(bucket, seen, deep=True, crc_expected=False)
     return next((finding.reason for finding in findings if finding.verdict is Verdict.FAILURE), None)

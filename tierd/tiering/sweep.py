@@ -13,7 +13,7 @@ from tierd.remote.errors import ClaimLost
 from tierd.remote.failures import BUCKET_ERRORS, Operation, printable
 from tierd.remote.heads import read_head
 from tierd.remote.keys import HeadKey, ObjectKind, PageKey, SegmentName, SegmentObject
-from tierd.remote.limits import Urgency, urgent
+from tierd.remote.limits import RequestPriority, request_priority
 from tierd.remote.store import DeleteOutcome
 from tierd.remote.versions import VersionedStore
 from tierd.remote.view import ClaimState
@@ -22,9 +22,17 @@ from tierd.tiering import version_sweep
 from tierd.tiering.lifecycle import CopyState
 from tierd.tiering.old_versions import OldVersions
 from tierd.tiering.old_versions import purge as purge_versions
-from tierd.tiering.orphans import GOES, Guard, Holdings, Kind, Leftover, leftovers, old_uploads
-from tierd.tiering.refusals import REFUSED_AGAIN_MS, RefusedDelete
-from tierd.tiering.state import TierState
+from tierd.tiering.orphans import (
+    DELETABLE,
+    AgeGuard,
+    Leftover,
+    LeftoverKind,
+    PartitionInventory,
+    find_abandoned_uploads,
+    find_leftovers,
+)
+from tierd.tiering.refusals import REFUSED_RETRY_MS, RefusedDelete
+from tierd.tiering.state import TiererContext
 from tierd.tiering.verbs import Outcome
 
 log = logging.getLogger(__name__)
@@ -33,7 +41,7 @@ _SWEPT_MS = "swept_ms"
 
 _BATCH = 300
 """Leftovers per batch. With up to three keys each, a request stays below the S3 limit of 1,000 keys."""
-NAMED = 1000
+MAX_ROWS = 1000
 """Limits the rows in a result. The totals include all leftovers."""
 
 
@@ -53,7 +61,7 @@ class SweptRow:
 
 
 @dataclass(slots=True)
-class Old:
+class VersionTotals:
     versions: int | None = None
     """None if versioning is disabled or unknown."""
     bytes: int = 0
@@ -77,10 +85,10 @@ class SweepResult:
     """All refused deletes, including those of retention."""
 
 
-class Sweep:
+class Sweeper:
     """Runs on the event loop; requests run in threads."""
 
-    def __init__(self, context: TierState, blocking_reason: Callable[[], str | None]) -> None:
+    def __init__(self, context: TiererContext, blocking_reason: Callable[[], str | None]) -> None:
         self._context = context
         self._blocking_reason = blocking_reason
         self._lock = asyncio.Lock()
@@ -109,7 +117,7 @@ class Sweep:
     async def _run(self, *, dry: bool, purge: bool) -> SweepResult:
         context, views = self._context, dict(self._context.views)
         rows: list[SweptRow] = []
-        totals = Old()
+        totals = VersionTotals()
         try:
             found = await context.blocking(lambda: self._find_leftovers(views))
             for start in range(0, len(found), _BATCH):
@@ -131,16 +139,22 @@ class Sweep:
         return self._finish(_result(rows), rows, totals, dry=dry)
 
     async def _sweep_versions(
-        self, views: Mapping[PartitionId, PartitionView], rows: list[SweptRow], totals: "Old", *, dry: bool, purge: bool
+        self,
+        views: Mapping[PartitionId, PartitionView],
+        rows: list[SweptRow],
+        totals: "VersionTotals",
+        *,
+        dry: bool,
+        purge: bool,
     ) -> None:
         """Count noncurrent versions in *totals*. With *purge*, delete them and add a row per key. Raises ClaimLost."""
         context = self._context
-        store = await context.blocking(lambda: version_sweep.kept_by(context.bucket))
+        store = await context.blocking(lambda: version_sweep.versioned_store(context.bucket))
         if store is None:
             return
         totals.versions = 0
         known = partial(self._inventories, views=views, ask=False)
-        batches = version_sweep.batches(store, context.bucket, known, self._guard(), self._is_ours)
+        batches = version_sweep.iter_version_batches(store, context.bucket, known, self._guard(), self._is_ours)
         while (batch := await context.blocking(partial(self._next_batch, batches))) is not None:
             totals.versions += sum(len(entry.versions) + len(entry.markers) for entry in batch)
             totals.bytes += sum(entry.bytes for entry in batch)
@@ -150,34 +164,38 @@ class Sweep:
                 raise ClaimLost(context.claim.detail)
             rows += await context.blocking(partial(self._purge, store, batch, dry=dry))
 
-    def _finish(self, result: SweepResult, rows: Sequence[SweptRow], totals: "Old", *, dry: bool) -> SweepResult:
+    def _finish(
+        self, result: SweepResult, rows: Sequence[SweptRow], totals: "VersionTotals", *, dry: bool
+    ) -> SweepResult:
         context = self._context
         result = replace(result, versions=totals.versions, version_bytes=totals.bytes)
         if not dry:
             context.failures.succeeded(Operation.SWEEP)
-            context.refusals.note_sweep(_summarize_refusals(rows, context.now_ms()))
+            context.refusals.record_sweep(_summarize_refusals(rows, context.now_ms()))
             context.catalog.put(_SWEPT_MS, str(context.now_ms()))
             if result.gone or result.unexplained:
                 fields = {"gone": result.gone, "bytes": result.bytes, "unexplained": result.unexplained}
                 log.info("sweep completed", extra=fields)
-        return replace(result, refused=tuple(context.refusals.known()))
+        return replace(result, refused=tuple(context.refusals.current()))
 
     def _not_owned(self, result: SweepResult) -> SweepResult:
         outcome = Outcome.LOST if self._context.claim.state is ClaimState.LOST else Outcome.UNAVAILABLE
         return replace(result, outcome=outcome, detail=self._context.claim_status.why_not_owned)
 
     # --- in a thread -------------------------------------------------------------------------------------------------
-    @urgent(Urgency.LATER)
+    @request_priority(RequestPriority.LATER)
     def _find_leftovers(self, views: Mapping[PartitionId, PartitionView]) -> list[Leftover]:
         context = self._context
         keys, store = context.bucket.keys, context.bucket.store
         found: list[Leftover] = []
         for _, folder in groupby(store.list(keys.prefix), lambda info: info.key.rpartition("/")[0]):
             listed = [info for info in folder if self._is_ours(info.key)]
-            found += leftovers(keys, listed, self._inventories((info.key for info in listed), views), self._guard())
+            found += find_leftovers(
+                keys, listed, self._inventories((info.key for info in listed), views), self._guard()
+            )
         uploads = [upload for upload in store.list_uploads(keys.prefix) if self._is_ours(upload.key)]
         known = self._inventories((upload.key for upload in uploads), views)
-        return found + old_uploads(keys, uploads, known, self._guard())
+        return found + find_abandoned_uploads(keys, uploads, known, self._guard())
 
     def _is_ours(self, key: str) -> bool:
         """Return False for the objects of partitions that another tierd owns."""
@@ -188,21 +206,21 @@ class Sweep:
                 return self._context.ownership.owns(PartitionId(topic_id, partition))
         return True
 
-    @urgent(Urgency.LATER)
+    @request_priority(RequestPriority.LATER)
     def _next_batch(self, batches: Iterator[list[OldVersions]]) -> list[OldVersions] | None:
         return next(batches, None)
 
-    @urgent(Urgency.LATER)
+    @request_priority(RequestPriority.LATER)
     def _purge(self, store: VersionedStore, batch: Sequence[OldVersions], *, dry: bool) -> list[SweptRow]:
         refused = {} if dry else purge_versions(store, batch)
         return [_purged_row(versions, refused.get(versions.key)) for versions in batch]
 
-    def _guard(self) -> Guard:
-        return Guard(self._context.now_ms(), self._context.options.age_guard_ms)
+    def _guard(self) -> AgeGuard:
+        return AgeGuard(self._context.now_ms(), self._context.options.age_guard_ms)
 
     def _inventories(
         self, listed: Iterable[str], views: Mapping[PartitionId, PartitionView], *, ask: bool = True
-    ) -> dict[PartitionId, Holdings]:
+    ) -> dict[PartitionId, PartitionInventory]:
         """Describe the partitions of the *listed* keys. With *ask*, read their heads where necessary.
 
         The catalog must be read after the listing: an upload creates its row before it sends any data.
@@ -225,7 +243,9 @@ class Sweep:
             for part, topic in topics.items()
         }
 
-    def _inventory(self, part: PartitionId, topic: str, listed: set[Uuid], view: PartitionView | None) -> Holdings:
+    def _inventory(
+        self, part: PartitionId, topic: str, listed: set[Uuid], view: PartitionView | None
+    ) -> PartitionInventory:
         context = self._context
         row, rows = context.catalog.partition(part), context.catalog.segments(part)
         lost = {loss.segment_id for loss in context.losses.of(part)}
@@ -233,15 +253,15 @@ class Sweep:
         ids = frozenset(segment.remote.segment_id for segment in rows)
         committed = [segment.remote for segment in rows if segment.state is CopyState.COPY_FINISHED]
         log_start = row.log_start or 0 if row is not None else 0
-        return Holdings(
+        return PartitionInventory(
             rows=ids,
             committed=frozenset(segment.segment_id for segment in committed),
             ranges=[(segment.base, segment.next_base) for segment in committed if segment.segment_id not in lost],
             accepted=context.catalog.gaps.spans(part),
             log_start=log_start if view is None else max(log_start, view.log_start),
             local=None if view is None else (view.local_start, view.log_end),
-            named=self._ids_in_head(part, topic) if listed - ids else frozenset(),
-            kept=row is not None,
+            in_head=self._ids_in_head(part, topic) if listed - ids else frozenset(),
+            in_catalog=row is not None,
             live=view is not None or (known is not None and known[0].deleted_ms is None),
             deleted=known is not None and known[0].deleted_ms is not None and not known[1],
         )
@@ -258,12 +278,12 @@ class Sweep:
             [*(entry.segment_id for entry in stored.head.entries), *(entry.page_id for entry in stored.head.pages)]
         )
 
-    @urgent(Urgency.LATER)
+    @request_priority(RequestPriority.LATER)
     def _delete(self, batch: Sequence[Leftover]) -> list[SweptRow]:
         """Delete the manifests first, in a separate request, so that a reader never finds a manifest without its
         data."""
         store = self._context.bucket.store
-        deletable = [leftover for leftover in batch if leftover.kind in GOES]
+        deletable = [leftover for leftover in batch if leftover.kind in DELETABLE]
         for leftover in deletable:
             if leftover.upload_id is not None:
                 store.abort_upload(leftover.keys[0], leftover.upload_id)
@@ -289,7 +309,7 @@ def _summarize_refusals(rows: Sequence[SweptRow], now_ms: int) -> RefusedDelete 
         bytes=sum(row.bytes for row in refused),
         why=refused[0].refused or "",
         until_ms=max((row.until_ms for row in refused if row.until_ms is not None), default=None),
-        again_ms=now_ms + REFUSED_AGAIN_MS,
+        again_ms=now_ms + REFUSED_RETRY_MS,
     )
 
 
@@ -302,7 +322,7 @@ def _refused(outcomes: Iterable[DeleteOutcome]) -> dict[str, DeleteOutcome]:
 
 
 def _swept_row(leftover: Leftover, refused: DeleteOutcome | None) -> SweptRow:
-    gone = leftover.kind in GOES and refused is None
+    gone = leftover.kind in DELETABLE and refused is None
     if refused is not None:
         log.error("the bucket refused a delete", extra={"key": leftover.keys[0], "reason": refused.refused})
         return SweptRow(
@@ -312,7 +332,13 @@ def _swept_row(leftover: Leftover, refused: DeleteOutcome | None) -> SweptRow:
 
 
 def _purged_row(versions: OldVersions, refused: DeleteOutcome | None) -> SweptRow:
-    row = SweptRow(Kind.VERSION.value, (versions.key,), versions.bytes, versions.why, versions.goes and refused is None)
+    row = SweptRow(
+        LeftoverKind.VERSION.value,
+        (versions.key,),
+        versions.bytes,
+        versions.why,
+        versions.deletable and refused is None,
+    )
     return row if refused is None else replace(row, refused=refused.refused, until_ms=refused.until_ms)
 
 
@@ -323,9 +349,11 @@ def _result(rows: Sequence[SweptRow]) -> SweepResult:
     return SweepResult(
         outcome=Outcome.FAILED if refused else Outcome.DONE,
         detail=f"the bucket refused {len(refused)} deletes: {refused[0].refused}" if refused else "",
-        rows=tuple(sorted(rows, key=lambda row: (row.kind != Kind.UNEXPLAINED, row.refused is None)))[:NAMED],
+        rows=tuple(sorted(rows, key=lambda row: (row.kind != LeftoverKind.UNEXPLAINED, row.refused is None)))[
+            :MAX_ROWS
+        ],
         found=len(rows),
         gone=len(gone),
         bytes=sum(row.bytes for row in gone),
-        unexplained=sum(row.kind == Kind.UNEXPLAINED for row in rows),
+        unexplained=sum(row.kind == LeftoverKind.UNEXPLAINED for row in rows),
     )

@@ -10,7 +10,7 @@ from tierd.tiering import messages as m
 from tierd.tiering.options import TopicState
 
 
-class Told:
+class LocalStateCache:
     """Sends each change at once if *is_ready* returns True, and otherwise holds it for `flush`. Event loop only."""
 
     def __init__(

@@ -6,7 +6,7 @@ from tierd.tiering.catalog import Catalog
 from tierd.tiering.options import TopicState
 
 
-def topics_there(catalog: Catalog) -> list[TopicState]:
+def recover_topics(catalog: Catalog) -> list[TopicState]:
     """Return all topics of the bucket, including deleted ones, for a recovery without a registry.
 
     A topic without a topic file is marked as adopted, so that its lost settings default to unlimited retention.

@@ -6,17 +6,17 @@ from concurrent.futures import ThreadPoolExecutor
 from tierd.base.ids import PartitionId, Uuid
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.buffers import PartBuffers
-from tierd.tiering.copier import Copier, CopierParts, Ownership
+from tierd.tiering.copier import SegmentUploader, UploadResources, WriterIdentity
 from tierd.tiering.lifecycle import CopyState
 from tierd.tiering.rows import CatalogSegment
-from tierd.tiering.settling import settle
-from tierd.tiering.state import TierState
+from tierd.tiering.settling import resolve_interrupted_upload
+from tierd.tiering.state import TiererContext
 
 
-class Tries:
+class UploadRunner:
     """Runs upload attempts and owns the threads and buffers that they share. Thread-safe."""
 
-    def __init__(self, context: TierState, on_bytes: Callable[[int], None]) -> None:
+    def __init__(self, context: TiererContext, on_bytes: Callable[[int], None]) -> None:
         self._context = context
         self._on_bytes = on_bytes
         self._uploads = ThreadPoolExecutor(2 * context.options.remote.copy_threads, "upload")
@@ -27,23 +27,23 @@ class Tries:
 
         Return the *lost* copies that it replaces, whose remaining objects are scheduled for deletion.
         """
-        resolved = self.settle(view.id)
+        resolved = self.resolve_interrupted(view.id)
         overlapping = self._context.catalog.committed(view.id, segment.base, segment.next_base)
         same = [row for row in overlapping if _has_same_range(row, segment)]
         intact = [row for row in same if row.remote.segment_id not in lost]
         if segment.base not in resolved and not intact:
             self._upload(view, segment)
         replaced = [row for row in same if row.remote.segment_id in lost]
-        self._context.catalog.deleting(*replaced)
+        self._context.catalog.mark_delete_started(*replaced)
         return replaced
 
     def _upload(self, view: PartitionView, segment: SegmentView) -> None:
         context = self._context
         run = context.claim_status.run
         epoch = context.ownership.leader_epoch(view.id)
-        owner = Ownership(epoch=epoch, incarnation=run.incarnation if run else None)
-        Copier(
-            self.parts(),
+        owner = WriterIdentity(epoch=epoch, incarnation=run.incarnation if run else None)
+        SegmentUploader(
+            self.resources(),
             owner,
             view,
             segment,
@@ -52,18 +52,19 @@ class Tries:
             on_bytes=self._on_bytes,
         ).run()
 
-    def settle(self, part: PartitionId) -> set[int]:
+    def resolve_interrupted(self, part: PartitionId) -> set[int]:
         """Resolve the attempts whose outcome is unknown. Return the base offsets of those that were committed."""
         context, settle_ms = self._context, self._context.options.settle_ms
         return {
             row.remote.base
             for row in context.catalog.segments(part, CopyState.COPY_STARTED)
-            if settle(context.bucket, context.catalog, context.clock, row, settle_ms) is CopyState.COPY_FINISHED
+            if resolve_interrupted_upload(context.bucket, context.catalog, context.clock, row, settle_ms)
+            is CopyState.COPY_FINISHED
         }
 
-    def parts(self) -> CopierParts:
+    def resources(self) -> UploadResources:
         context = self._context
-        return CopierParts(
+        return UploadResources(
             store=context.bucket.store,
             keys=context.bucket.keys,
             catalog=context.catalog,

@@ -6,7 +6,7 @@ from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.view import Claim, RemotePartition
 
 
-class Untouched:
+class ExternalLocalTier:
     """A LocalTier for logs that Kafka owns, in watch mode and during an import. It never changes them."""
 
     async def evict(self, part: PartitionId, local_start: int) -> int:

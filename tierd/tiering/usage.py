@@ -16,10 +16,10 @@ from typing import Self
 from tierd.base.clock import Clock
 from tierd.base.errors import DiskFull, TierdError
 from tierd.remote.keys import Keys
-from tierd.remote.meter import Meter, Totals, Used, topic_of
+from tierd.remote.meter import RequestUsage, UsageMeter, UsageTotals, create_topic_resolver
 from tierd.remote.open import parse_location
 from tierd.storage import ballast
-from tierd.storage.database import DatabaseDamaged, open_database, set_aside, transaction
+from tierd.storage.database import DatabaseDamaged, open_database, quarantine_database, transaction
 
 log = logging.getLogger(__name__)
 
@@ -64,7 +64,7 @@ def month_of(now_ms: int) -> str:
     return datetime.fromtimestamp(now_ms / 1000, UTC).strftime("%Y-%m")
 
 
-class UsageBook:
+class UsageDatabase:
     """Thread-safe."""
 
     def __init__(self, db: sqlite3.Connection, path: Path) -> None:
@@ -77,7 +77,7 @@ class UsageBook:
         """Raises DatabaseDamaged, DiskFull, OSError, StartRefused."""
         return cls(open_database(path, (_SCHEMA,), "usage"), path)
 
-    def add(self, month: str, used: Totals) -> None:
+    def add(self, month: str, used: UsageTotals) -> None:
         """Add the counts in one transaction. Raises DiskFull, OSError."""
         rows = [
             (month, topic, operation, counts.requests, counts.sent_bytes, counts.received_bytes)
@@ -96,20 +96,20 @@ class UsageBook:
             self._db.close()
 
 
-class Usage:
+class UsageTracker:
     """Owns this process's request meter and flushes it to the database. Event loop thread only."""
 
     def __init__(self, path: Path, clock: Clock, keys: Keys) -> None:
         self._path = path
         self._clock = clock
-        self.meter = Meter(topic_of(keys))
-        self._database: UsageBook | None = None
-        self._flushed: Totals = {}
+        self.meter = UsageMeter(create_topic_resolver(keys))
+        self._database: UsageDatabase | None = None
+        self._flushed: UsageTotals = {}
         self._flush_lock = asyncio.Lock()
         self._task: asyncio.Task[None] | None = None
 
     @classmethod
-    def begin(cls, path: Path, clock: Clock, url: str) -> Self:
+    def start(cls, path: Path, clock: Clock, url: str) -> Self:
         """Start flushing periodically. A failed write is retried and affects nothing else."""
         usage = cls(path, clock, Keys(parse_location(url).prefix))
         usage._task = asyncio.ensure_future(usage._run())
@@ -118,14 +118,14 @@ class Usage:
     async def _run(self) -> None:
         while True:
             await asyncio.sleep(_FLUSH_INTERVAL_S)
-            await self.keep()
+            await self.flush()
 
-    async def keep(self) -> None:
+    async def flush(self) -> None:
         """Write the counts since the last successful flush."""
         async with self._flush_lock:
             totals = self.meter.totals
-            new = {entry: _subtract(used, self._flushed.get(entry, Used())) for entry, used in totals.items()}
-            new = {entry: used for entry, used in new.items() if used != Used()}
+            new = {entry: _subtract(used, self._flushed.get(entry, RequestUsage())) for entry, used in totals.items()}
+            new = {entry: used for entry, used in new.items() if used != RequestUsage()}
             try:
                 await asyncio.to_thread(self._write, new)
             except (TierdError, OSError) as error:
@@ -133,8 +133,8 @@ class Usage:
             else:
                 self._flushed = totals
 
-    def _write(self, new: Totals) -> None:
-        if ballast.is_scarce(self._path.parent):
+    def _write(self, new: UsageTotals) -> None:
+        if ballast.is_low_on_space(self._path.parent):
             raise DiskFull("the remaining disk space is reserved for essential writes")
         if self._database is None:
             self._database = _open(self._path)
@@ -143,7 +143,7 @@ class Usage:
 
     async def rows(self, month: str | None) -> tuple[UsageRow, ...]:
         """Return the usage of *month*, by default the current one."""
-        await self.keep()
+        await self.flush()
         current_month = month_of(self._clock.now_ms())
         if self._database is None:
             return tuple(self.since_start()) if month in (None, current_month) else ()
@@ -158,23 +158,23 @@ class Usage:
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
-        await self.keep()
+        await self.flush()
         if self._database is not None:
             self._database.close()
 
 
-def _open(path: Path) -> UsageBook:
+def _open(path: Path) -> UsageDatabase:
     """Open the database. A corrupt one is renamed and replaced with an empty one."""
     try:
-        return UsageBook.open(path)
+        return UsageDatabase.open(path)
     except DatabaseDamaged as error:
-        kept = set_aside(path)
+        kept = quarantine_database(path)
         log.error("the usage database is corrupt; starting a new one", extra={"why": error, "kept": kept})
-        return UsageBook.open(path)
+        return UsageDatabase.open(path)
 
 
-def _subtract(now: Used, before: Used) -> Used:
-    return Used(
+def _subtract(now: RequestUsage, before: RequestUsage) -> RequestUsage:
+    return RequestUsage(
         now.requests - before.requests,
         now.sent_bytes - before.sent_bytes,
         now.received_bytes - before.received_bytes,

@@ -24,7 +24,7 @@ class Outcome(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class VerbProgress:
+class CommandProgress:
     segments_done: int
     segments: int
     bytes_done: int
@@ -32,7 +32,7 @@ class VerbProgress:
 
 
 @dataclass(frozen=True, slots=True)
-class VerbRow:
+class UnfinishedPartition:
     """A partition for which the command left work undone, and the reason."""
 
     part: PartitionId
@@ -54,7 +54,7 @@ class PlannedRow:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class KeyUse:
+class KeyUsage:
     """An encryption key and the amount of data that is encrypted with it."""
 
     key_id: str
@@ -70,27 +70,27 @@ class KeyUse:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class VerbResult:
+class CommandResult:
     outcome: Outcome
     detail: str = ""
     segments: int = 0
     """The segments processed while the command ran, including those processed in the background."""
     bytes: int = 0
-    left: tuple[VerbRow, ...] = ()
+    left: tuple[UnfinishedPartition, ...] = ()
     planned: tuple[PlannedRow, ...] = ()
     """Set by a dry run, in which `segments` and `bytes` are the totals of these rows."""
     failures: tuple[Failure, ...] = ()
     """Set by `copy --wait`: all archiving failures at its end, including those that do not affect the outcome."""
 
 
-Report = Callable[[VerbProgress], None]
+ProgressCallback = Callable[[CommandProgress], None]
 
 
 def outcome_of(error: BaseException | None) -> Outcome:
     return Outcome.UNAVAILABLE if isinstance(error, RemoteUnavailable) else Outcome.FAILED
 
 
-def with_failures(result: VerbResult, failures: Sequence[Failure]) -> VerbResult:
+def with_failures(result: CommandResult, failures: Sequence[Failure]) -> CommandResult:
     """Add *failures* to the result of `copy --wait`, which is not DONE while any partition is unarchived."""
     result = replace(result, failures=(*result.failures, *failures))
     unarchived = next((failure for failure in failures if failure.operation is Operation.ARCHIVE), None)
@@ -99,9 +99,9 @@ def with_failures(result: VerbResult, failures: Sequence[Failure]) -> VerbResult
     return replace(result, outcome=Outcome.PINNED, detail=str(unarchived))
 
 
-def unclaimed(claim: Claim) -> VerbResult | None:
+def result_if_unclaimed(claim: Claim) -> CommandResult | None:
     """Return the result for a command that cannot run because the claim is not held, or None if it is held."""
     if claim.state is ClaimState.HELD:
         return None
     outcome = Outcome.LOST if claim.state is ClaimState.LOST else Outcome.UNAVAILABLE
-    return VerbResult(outcome=outcome, detail=claim.detail)
+    return CommandResult(outcome=outcome, detail=claim.detail)

@@ -23,16 +23,16 @@ assert _FIELDS.size == HEADER_BYTES
 
 
 @dataclass(frozen=True, slots=True)
-class BatchAt:
+class PositionedBatch:
     position: int
     header: BatchHeader
 
 
-class SegmentWalker:
+class BatchValidator:
     """Call `feed` with the segment's bytes in order, then `finish`. Both raise CorruptFile."""
 
     def __init__(
-        self, base: int, next_base: int, where: str, on_batch: Callable[[BatchAt], None] | None = None
+        self, base: int, next_base: int, where: str, on_batch: Callable[[PositionedBatch], None] | None = None
     ) -> None:
         self._on_batch = on_batch
         self._next = base
@@ -85,7 +85,7 @@ class SegmentWalker:
             if attributes & CONTROL:
                 self.controls.extend((base, self._position))
             if self._on_batch is not None:
-                self._on_batch(BatchAt(self._position, parse_header(part, at, self._where)))
+                self._on_batch(PositionedBatch(self._position, parse_header(part, at, self._where)))
             self._position += stop - at
             at = stop
         return at
@@ -97,7 +97,7 @@ class SegmentWalker:
         if header.control:
             self.controls.extend((header.base_offset, self._position))
         if self._on_batch is not None:
-            self._on_batch(BatchAt(self._position, header))
+            self._on_batch(PositionedBatch(self._position, header))
         self._position += header.size_bytes
 
     def _count(self, base: int, delta: int, epoch: int, largest_ms: int, count: int) -> None:
@@ -120,7 +120,7 @@ class SegmentWalker:
 STEP_BYTES = 4 * 1024 * 1024
 
 
-def walk_file(fd: int, size_bytes: int, validator: SegmentWalker) -> None:
+def validate_file(fd: int, size_bytes: int, validator: BatchValidator) -> None:
     """Validate a whole segment file. Raises CorruptFile, also if the file shrinks meanwhile."""
     for position in range(0, size_bytes, STEP_BYTES):
         validator.feed(memoryview(os.pread(fd, min(STEP_BYTES, size_bytes - position), position)))

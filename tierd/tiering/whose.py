@@ -35,14 +35,14 @@ def check_owner(bucket: Bucket, newest: OwnerClaim | None, request: OpenRequest,
             f"{bucket.url} is claimed by {newest.describe()}, and a recovery from it is unfinished: continue with "
             "`tierd serve --recover`, or remove the state directory to start over"
         )
-    if request.only_copies:
+    if request.is_import:
         raise StartRefused(f"{bucket.url} is claimed by another owner: {newest.describe()}; {_IMPORT_HINT}")
     if not request.recover:
         raise StartRefused(
             f"{bucket.url} is claimed by another data directory: {newest.describe()}; start that one, or"
             f" {_TAKEOVER_HINT if request.views else _RECOVERY_HINT}"
         )
-    if request.if_silent:
+    if request.only_if_owner_idle:
         _refuse_if_alive(bucket, newest, server_ms)
     log.warning("taking over the archive", extra={"url": bucket.url, "was claimed by": newest.describe()})
 

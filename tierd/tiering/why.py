@@ -7,11 +7,11 @@ from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from tierd.base.clock import utc
+from tierd.base.clock import format_utc
 from tierd.config.units import show_bytes, show_ms
 from tierd.remote.reasons import next_step
 from tierd.remote.view import Waiting, WaitReason
-from tierd.storage.retention import Going, local_going, total_going
+from tierd.storage.retention import SegmentRemoval, plan_local_retention, plan_total_retention
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.lifecycle import CopyState
 from tierd.tiering.rows import CatalogSegment
@@ -20,7 +20,7 @@ _FOREVER_MS = 2**62
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Why:
+class Explanation:
     """An explanation for offsets [start, stop). *reason* is a key of `NEXT_STEPS`."""
 
     reason: str
@@ -30,20 +30,20 @@ class Why:
     bytes: int | None = None
 
 
-def document(why: Why | None) -> dict[str, Any] | None:
+def explanation_document(why: Explanation | None) -> dict[str, Any] | None:
     """Return *why* as JSON values, with the suggested next step."""
     return None if why is None else {**asdict(why), "next": next_step(why.reason)}
 
 
-def why_uncopied(view: PartitionView, waiting: Waiting | None, uncopied: Sequence[SegmentView]) -> Why | None:
+def explain_upload(view: PartitionView, waiting: Waiting | None, uncopied: Sequence[SegmentView]) -> Explanation | None:
     """Explain why the next segment has not been uploaded. Returns None if nothing is waiting."""
     if waiting is None:
         return None
     if uncopied:
         return _for_segment(uncopied[0], waiting.reason, waiting.detail)
     if not view.active_bytes:
-        return Why(reason=waiting.reason, detail=waiting.detail)
-    return Why(
+        return Explanation(reason=waiting.reason, detail=waiting.detail)
+    return Explanation(
         reason=waiting.reason,
         detail=waiting.detail,
         start=view.active_base,
@@ -52,24 +52,26 @@ def why_uncopied(view: PartitionView, waiting: Waiting | None, uncopied: Sequenc
     )
 
 
-def why_local(
+def explain_local_segment(
     view: PartitionView,
     committed: Iterable[tuple[int, int]],
     *,
     now_ms: int,
     trouble: Waiting | None,
     waiting: Waiting | None,
-) -> Why | None:
+) -> Explanation | None:
     """Explain why the oldest local segment has not been evicted. Returns None if the local log is empty.
 
     *trouble* is the condition that suspends all evictions, and *waiting* the one that delays the next upload.
     """
-    expiring, retained = local_going(view, committed, now_ms=now_ms, until_ms=_FOREVER_MS)
+    expiring, retained = plan_local_retention(view, committed, now_ms=now_ms, until_ms=_FOREVER_MS)
     if not view.closed:
         if not view.active_bytes:
             return None
         active = "the only local segment is the active one, which is never evicted"
-        return Why(reason="active", detail=active, start=view.active_base, stop=view.log_end, bytes=view.active_bytes)
+        return Explanation(
+            reason="active", detail=active, start=view.active_base, stop=view.log_end, bytes=view.active_bytes
+        )
     if not expiring:
         assert retained is not None
         if not retained.copied:
@@ -84,7 +86,7 @@ def why_local(
     return _for_segment(first.segment, "due", f"the segment has exceeded {first.rule}")
 
 
-def why_remote(
+def explain_remote_segment(
     view: PartitionView | None,
     rows: Iterable[CatalogSegment],
     *,
@@ -92,7 +94,7 @@ def why_remote(
     bucket_ms: int,
     delay_ms: int,
     trouble: Waiting | None,
-) -> Why | None:
+) -> Explanation | None:
     """Explain why the oldest remote segment has not been deleted, if there is one. *bucket_ms* is the server's time."""
     stored = sorted((row for row in rows if row.state is not CopyState.COPY_STARTED), key=lambda row: row.remote.base)
     if not stored:
@@ -104,7 +106,7 @@ def why_remote(
     if view is None:
         return _for_segment(segment, "due", "the topic has been deleted")
     committed = [row.remote.view for row in stored if row.state is CopyState.COPY_FINISHED and row.released_ms is None]
-    expiring = total_going(view, committed, now_ms=now_ms, until_ms=_FOREVER_MS)
+    expiring = plan_total_retention(view, committed, now_ms=now_ms, until_ms=_FOREVER_MS)
     if not expiring:
         return _for_segment(segment, "within limits", _describe_total_limits(view))
     if expiring[0].at_ms > now_ms:
@@ -113,7 +115,7 @@ def why_remote(
     return _for_segment(segment, due.reason, due.detail)
 
 
-def _explain_pending_delete(row: CatalogSegment, bucket_ms: int, delay_ms: int, trouble: Waiting | None) -> Why:
+def _explain_pending_delete(row: CatalogSegment, bucket_ms: int, delay_ms: int, trouble: Waiting | None) -> Explanation:
     """Explain a segment that has expired or whose deletion has started."""
     segment = row.remote.view
     if row.state is CopyState.DELETE_STARTED and row.due_ms is not None and row.due_ms > bucket_ms:
@@ -132,19 +134,21 @@ def _explain_pending_delete(row: CatalogSegment, bucket_ms: int, delay_ms: int, 
     return _for_segment(segment, "due", since or "deletion has started")
 
 
-def _for_segment(segment: SegmentView, reason: str, detail: str) -> Why:
-    return Why(reason=reason, detail=detail, start=segment.base, stop=segment.next_base, bytes=segment.size_bytes)
+def _for_segment(segment: SegmentView, reason: str, detail: str) -> Explanation:
+    return Explanation(
+        reason=reason, detail=detail, start=segment.base, stop=segment.next_base, bytes=segment.size_bytes
+    )
 
 
 def _format_time(at_ms: int) -> str:
     """Format a timestamp, including one beyond the range of the calendar."""
     try:
-        return utc(at_ms)
+        return format_utc(at_ms)
     except (OverflowError, ValueError, OSError):
         return "the distant future"
 
 
-def _describe_expiry(view: PartitionView, expiry: Going) -> str:
+def _describe_expiry(view: PartitionView, expiry: SegmentRemoval) -> str:
     """Describe the time limit that keeps the segment."""
     keep_ms: int = getattr(view.settings, expiry.rule.replace(".", "_"))
     return f"{expiry.rule} ({show_ms(keep_ms)}) keeps it until {_format_time(expiry.at_ms)}"

@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any
 
 from tierd.base.errors import TierdError
-from tierd.base.exits import Exit, exit_of
-from tierd.ipc.address import address_of
+from tierd.base.exits import Exit, exit_code_for
+from tierd.ipc.address import socket_address
 
 log = logging.getLogger(__name__)
 
@@ -30,14 +30,14 @@ Progress = Callable[[Mapping[str, object]], None]
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class Response:
     """The result of a request: a JSON value and the command's exit code."""
 
     result: object
     exit: int = Exit.DONE
 
 
-Handler = Callable[[Request, Progress], Awaitable[Outcome]]
+Handler = Callable[[Request, Progress], Awaitable[Response]]
 """A handler is cancelled when the client disconnects. A TierdError is sent as an error response with its exit code."""
 
 
@@ -97,7 +97,7 @@ class ControlServer:
         return await _run_handler(handler(request, progress), reader)
 
 
-async def _run_handler(work: Awaitable[Outcome], reader: asyncio.StreamReader) -> dict[str, object] | None:
+async def _run_handler(work: Awaitable[Response], reader: asyncio.StreamReader) -> dict[str, object] | None:
     """Run the handler and return its response, or None if the client disconnects first."""
     task = asyncio.ensure_future(work)
     disconnected = asyncio.ensure_future(reader.read(1))
@@ -108,7 +108,7 @@ async def _run_handler(work: Awaitable[Outcome], reader: asyncio.StreamReader) -
         try:
             outcome = task.result()
         except TierdError as error:
-            return _error(str(error), exit_of(error))
+            return _error(str(error), exit_code_for(error))
         return {"result": outcome.result, "exit": int(outcome.exit)}
     finally:
         for future in (task, disconnected):
@@ -128,7 +128,7 @@ def _write(writer: asyncio.StreamWriter, message: Mapping[str, object]) -> None:
 def _bind(path: Path) -> socket.socket:
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
-        with address_of(path) as address:
+        with socket_address(path) as address:
             listener.bind(address)
             os.chmod(address, 0o600)
         listener.listen(16)

@@ -22,7 +22,7 @@ class Health:
     state: HealthState
     reasons: tuple[str, ...] = ()
     """Why the state is not ok, one sentence per cause."""
-    facts: Mapping[str, object] = field(default_factory=dict)
+    details: Mapping[str, object] = field(default_factory=dict)
     """Further fields of the JSON response: version, epoch and claim."""
 
 
@@ -74,7 +74,7 @@ class HttpServer:
         if self._refresh is not None:
             await self._refresh()
         health = self._health()
-        body = {"status": health.state.value, "reasons": list(health.reasons), **health.facts}
+        body = {"status": health.state.value, "reasons": list(health.reasons), **health.details}
         return web.json_response(body, status=503 if health.state is HealthState.FAILING else 200)
 
     async def _get_metrics(self, _request: web.Request) -> web.Response:

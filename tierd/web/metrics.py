@@ -14,7 +14,7 @@ from prometheus_client.exposition import generate_latest
 from prometheus_client.registry import Collector, CollectorRegistry
 
 
-class Kind(StrEnum):
+class MetricType(StrEnum):
     GAUGE = "gauge"
     COUNTER = "counter"
 
@@ -24,7 +24,7 @@ class MetricRule:
     """The definition of a metric. Counter names omit the `_total` suffix."""
 
     name: str
-    kind: Kind
+    kind: MetricType
     doc: str
     labels: tuple[str, ...] = ()
 
@@ -32,12 +32,12 @@ class MetricRule:
 def _duration(stem: str, doc: str, labels: tuple[str, ...] = ()) -> tuple[MetricRule, MetricRule]:
     """Define a gauge in seconds and its deprecated counterpart in milliseconds."""
     return (
-        MetricRule(f"{stem}_seconds", Kind.GAUGE, doc, labels),
-        MetricRule(f"{stem}_milliseconds", Kind.GAUGE, f"Deprecated: use `{stem}_seconds`.", labels),
+        MetricRule(f"{stem}_seconds", MetricType.GAUGE, doc, labels),
+        MetricRule(f"{stem}_milliseconds", MetricType.GAUGE, f"Deprecated: use `{stem}_seconds`.", labels),
     )
 
 
-_GAUGE, _COUNTER = Kind.GAUGE, Kind.COUNTER
+_GAUGE, _COUNTER = MetricType.GAUGE, MetricType.COUNTER
 _PARTITION, _OPERATION, _DIRECTORY = ("topic", "partition"), ("topic", "operation"), ("directory",)
 _CLAIM_DOC = (
     "1 for the current state of the claim on the bucket: `held`, `pending` (not confirmed yet), `lost` (fenced by "
@@ -185,7 +185,7 @@ def partition_samples(row: Mapping[str, object]) -> Iterator[Sample]:
         yield Sample("tierd_uncleanable", int(compaction["problem"] is not None), labels)
 
 
-class BrokerNumbers(Protocol):
+class BrokerCounters(Protocol):
     """The broker's counters, which this package may not import."""
 
     requests: Counter[int]
@@ -208,7 +208,7 @@ class BrokerNumbers(Protocol):
     remote_reads_failed: int
 
 
-def broker_samples(counters: BrokerNumbers, api_name: Callable[[int], str]) -> Iterator[Sample]:
+def broker_samples(counters: BrokerCounters, api_name: Callable[[int], str]) -> Iterator[Sample]:
     yield from (Sample("tierd_requests", count, (api_name(key),)) for key, count in sorted(counters.requests.items()))
     yield Sample("tierd_bad_requests", counters.bad_requests)
     yield Sample("tierd_tls_handshake_failures", counters.handshakes_failed)
@@ -246,5 +246,5 @@ class _Snapshot(Collector):
 
 
 def _family(rule: MetricRule) -> CounterMetricFamily | GaugeMetricFamily:
-    family_type = CounterMetricFamily if rule.kind is Kind.COUNTER else GaugeMetricFamily
+    family_type = CounterMetricFamily if rule.kind is MetricType.COUNTER else GaugeMetricFamily
     return family_type(rule.name, rule.doc, labels=rule.labels)

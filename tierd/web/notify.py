@@ -5,7 +5,7 @@ import socket
 from collections.abc import Mapping
 
 
-class Notifier:
+class SystemdNotifier:
     """Sends READY, STATUS, WATCHDOG and STOPPING. It never blocks: a message is dropped if systemd's queue is full."""
 
     def __init__(self, environment: Mapping[str, str] = os.environ) -> None:

@@ -19,7 +19,7 @@ from kio.static.protocol import RequestPayload, ResponsePayload
 
 from tierd.wire.errors import BadFrame
 from tierd.wire.header import framed, response_header
-from tierd.wire.schema import Input, Shape, reader, shapes
+from tierd.wire.schema import DecodeCursor, FieldSpec, field_specs, get_reader
 
 _NO_TIME = datetime.timedelta(0)
 _EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
@@ -32,9 +32,9 @@ def decode_control(api_key: int, version: int, body: memoryview) -> RequestPaylo
     all topics.
     """
     entity = load_request_schema(api_key, version)
-    source = Input(body, 0)
+    source = DecodeCursor(body, 0)
     try:
-        request: RequestPayload = reader(entity)(source)
+        request: RequestPayload = get_reader(entity)(source)
     except (struct.error, IndexError, UnicodeDecodeError, BadFrame) as error:
         raise BadFrame(f"{entity.__name__} v{version}: {error}") from error
     return request
@@ -63,10 +63,10 @@ def _build(entity: type[Any], values: Mapping[str, object]) -> Any:
     unknown = values.keys() - _all_field_names(entity.__api_key__, entity.__name__)
     if unknown:
         raise TypeError(f"no version of {entity.__name__} has {', '.join(sorted(unknown))}")
-    return entity(**{spec.name: _field_value(spec, values) for spec in shapes(entity)})
+    return entity(**{spec.name: _field_value(spec, values) for spec in field_specs(entity)})
 
 
-def _field_value(spec: Shape, values: Mapping[str, object]) -> object:
+def _field_value(spec: FieldSpec, values: Mapping[str, object]) -> object:
     if spec.name not in values:
         return _zero_value(spec) if spec.default is dataclasses.MISSING else spec.default
     value: Any = values[spec.name]
@@ -75,7 +75,7 @@ def _field_value(spec: Shape, values: Mapping[str, object]) -> object:
     return tuple([_convert_element(spec, element) for element in value])
 
 
-def _convert_element(spec: Shape, value: Any) -> object:
+def _convert_element(spec: FieldSpec, value: Any) -> object:
     if spec.entity is not None and isinstance(value, Mapping):
         return _build(spec.entity, value)
     if spec.kafka_type == "error_code":
@@ -87,7 +87,7 @@ def _convert_element(spec: Shape, value: Any) -> object:
     return value
 
 
-def _zero_value(spec: Shape) -> object:
+def _zero_value(spec: FieldSpec) -> object:
     if spec.array and not spec.nullable:
         return ()
     if spec.nullable or spec.kafka_type == "uuid":
@@ -118,8 +118,8 @@ def _all_field_names(api_key: int, class_name: str) -> frozenset[str]:
 
 
 def _collect_field_names(entity: type[Any], class_name: str) -> set[str]:
-    names = {spec.name for spec in shapes(entity)} if entity.__name__ == class_name else set()
-    for spec in shapes(entity):
+    names = {spec.name for spec in field_specs(entity)} if entity.__name__ == class_name else set()
+    for spec in field_specs(entity):
         if spec.entity is not None:
             names |= _collect_field_names(spec.entity, class_name)
     return names

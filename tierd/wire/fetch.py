@@ -14,9 +14,9 @@ from tierd.wire.primitives import (
     I32,
     TopicKey,
     as_name,
-    at_end,
+    check_at_end,
     compact_topic,
-    named,
+    deduct_rows,
     read_compact_count,
     read_compact_string,
     read_compact_topic,
@@ -24,7 +24,7 @@ from tierd.wire.primitives import (
     read_string,
     read_topic_id,
     read_uvarint,
-    rows_left,
+    require_non_null,
     skip_tags,
     string,
     uvarint,
@@ -48,7 +48,7 @@ _THROTTLE_ERROR_SESSION: Final = struct.Struct(">ihi")
 _NO_REPLICA: Final = I32.pack(-1)
 _ABORTED_NULL: Final = b"\0" + _NO_REPLICA
 _ABORTED_EMPTY: Final = b"\1" + _NO_REPLICA
-MOST_ROWS: Final = 100_000
+MAX_ROWS: Final = 100_000
 """The limit on topics plus partitions per request. Kafka has none, but 30 bytes on the wire take 250 in memory."""
 
 
@@ -133,7 +133,7 @@ def decode_fetch(frame: memoryview, position: int, version: int) -> FetchRequest
             position = skip_tags(frame, position)
         else:
             topics, forgotten, rack, position = _decode_legacy(frame, position, version)
-        at_end(frame, position)
+        check_at_end(frame, position)
     except (struct.error, IndexError, UnicodeDecodeError) as error:
         raise BadFrame(f"Fetch v{version}: {error}") from error
     if len(topics) > 1 or (topics and len(topics[0][1]) > 1):
@@ -164,11 +164,11 @@ def _decode_flexible(frame: memoryview, position: int, version: int) -> _Decoded
     read_topic = read_topic_id if version >= API[ApiKey.FETCH].topic_ids_from else read_compact_topic
     topic_count, position = read_compact_count(frame, position)
     topics: _Topics = []
-    left = MOST_ROWS
+    left = MAX_ROWS
     for _ in range(topic_count):
         topic, position = read_topic(frame, position)
         count, position = read_compact_count(frame, position)
-        left = rows_left(left, count)
+        left = deduct_rows(left, count)
         partitions = []
         for _ in range(count):
             index, epoch, offset, fetched_epoch, log_start, limit = unpack(frame, position)
@@ -186,7 +186,7 @@ def _decode_flexible(frame: memoryview, position: int, version: int) -> _Decoded
     for _ in range(topic_count):
         topic, position = read_topic(frame, position)
         count, position = read_compact_count(frame, position)
-        left = rows_left(left, count)
+        left = deduct_rows(left, count)
         forgotten.append((topic, _read_int32s(frame, position, count)))
         position = skip_tags(frame, position + 4 * count)
     rack, position = read_compact_string(frame, position)
@@ -212,16 +212,16 @@ def _read_int32s(frame: memoryview, position: int, count: int) -> list[int]:
 def _decode_legacy(frame: memoryview, position: int, version: int) -> _Decoded:
     topic_count, position = read_count(frame, position)
     topics: _Topics = []
-    left = MOST_ROWS
+    left = MAX_ROWS
     for _ in range(topic_count):
         name, position = read_string(frame, position)
         count, position = read_count(frame, position)
-        left = rows_left(left, count)
+        left = deduct_rows(left, count)
         partitions = []
         for _ in range(count):
             partition, position = _decode_legacy_partition(frame, position, version)
             partitions.append(partition)
-        topics.append((named(name, "topic name"), partitions))
+        topics.append((require_non_null(name, "topic name"), partitions))
     forgotten: _Forgotten = []
     rack = None
     if version >= 7:
@@ -229,8 +229,8 @@ def _decode_legacy(frame: memoryview, position: int, version: int) -> _Decoded:
         for _ in range(topic_count):
             name, position = read_string(frame, position)
             count, position = read_count(frame, position)
-            left = rows_left(left, count)
-            forgotten.append((named(name, "topic name"), _read_int32s(frame, position, count)))
+            left = deduct_rows(left, count)
+            forgotten.append((require_non_null(name, "topic name"), _read_int32s(frame, position, count)))
             position += 4 * count
     if version >= 11:
         rack, position = read_string(frame, position)
@@ -295,7 +295,7 @@ def _encode_flexible(
                 -1 if stable is None else stable,
                 -1 if start is None else start,
             )
-            out += aborted_rows(aborted) + uvarint(length + 1)
+            out += encode_aborted(aborted) + uvarint(length + 1)
             if length > 0:
                 records_bytes += length
                 out = bytearray()
@@ -323,7 +323,7 @@ def _encode_legacy(
     return chunks, records_bytes
 
 
-def aborted_rows(aborted: Sequence[Aborted] | None) -> bytes:
+def encode_aborted(aborted: Sequence[Aborted] | None) -> bytes:
     """Encode a partition's aborted transactions and preferred read replica, for version 12 and later."""
     if not aborted:
         return _ABORTED_NULL if aborted is None else _ABORTED_EMPTY

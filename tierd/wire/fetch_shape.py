@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from tierd.wire.api import API, ApiKey, is_flexible
-from tierd.wire.fetch import Aborted, FetchRequest, aborted_rows
+from tierd.wire.fetch import Aborted, FetchRequest, encode_aborted
 from tierd.wire.header import LENGTH_BYTES, RequestHeader
 from tierd.wire.primitives import read_compact_topic, read_topic_id, uvarint
 
@@ -27,7 +27,7 @@ _ONE: Final = uvarint(2)  # a compact count of one
 _INDEX_AND_EPOCH: Final = 8
 
 
-class Asked(NamedTuple):
+class FetchVariables(NamedTuple):
     """The fields of a request that are not part of its template."""
 
     correlation_id: int
@@ -36,7 +36,7 @@ class Asked(NamedTuple):
     offset: int
 
 
-class FetchShape:
+class FetchTemplate:
     """The template of one client's requests for one partition. A connection keeps the most recent one."""
 
     __slots__ = ("_constant", "_fields", "_head", "_length", "_response", "_rest_bytes", "request", "topic", "want")
@@ -55,18 +55,18 @@ class FetchShape:
         self._response = struct.Struct(f">iiBihi{len(self._head)}sihqqq")
         self._rest_bytes = self._response.size - LENGTH_BYTES + len(TAIL)
 
-    def match(self, frame: memoryview) -> Asked | None:
+    def match(self, frame: memoryview) -> FetchVariables | None:
         """Return the variable fields of *frame*, or None if it does not match and needs the full decoder."""
         if len(frame) != self._length:
             return None
         start, correlation, begin, session, epoch, middle, offset, end = self._fields.unpack(frame)
         if (start, begin, middle, end) != self._constant:
             return None
-        return tuple.__new__(Asked, (correlation, session, epoch, offset))
+        return tuple.__new__(FetchVariables, (correlation, session, epoch, offset))
 
     def answer(
         self,
-        asked: Asked,
+        asked: FetchVariables,
         session_id: int,
         high_watermark: int,
         last_stable: int,
@@ -75,13 +75,15 @@ class FetchShape:
         records_length: int,
     ) -> bytes:
         """Return the response bytes that precede the records. `TAIL` follows the records."""
-        rest = aborted_rows(aborted) + uvarint(records_length + 1)
+        rest = encode_aborted(aborted) + uvarint(records_length + 1)
         size = self._rest_bytes + len(rest) + records_length
         row = (self.want[0], 0, high_watermark, last_stable, log_start)
         return self._response.pack(size, asked[0], 0, 0, 0, session_id, self._head, *row) + rest
 
 
-def learn(frame: memoryview, header: RequestHeader, position: int, request: FetchRequest) -> FetchShape | None:
+def create_fetch_template(
+    frame: memoryview, header: RequestHeader, position: int, request: FetchRequest
+) -> FetchTemplate | None:
     """Return a template for a fully decoded request whose body starts at *position*, or None if it is not eligible."""
     if not is_flexible(ApiKey.FETCH, header.version) or len(frame) > _MAX_REQUEST_BYTES:
         return None
@@ -95,4 +97,4 @@ def learn(frame: memoryview, header: RequestHeader, position: int, request: Fetc
     if frame[topic_at - 1] != 2 or frame[partitions_at] != 2:
         return None  # a duplicate partition, or a count with a non-minimal encoding
     topic = bytes(frame[topic_at:partitions_at])
-    return FetchShape(frame, session_at, partitions_at + 1 + _INDEX_AND_EPOCH, topic, request)
+    return FetchTemplate(frame, session_at, partitions_at + 1 + _INDEX_AND_EPOCH, topic, request)

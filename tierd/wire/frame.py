@@ -11,9 +11,9 @@ from typing import Final
 from tierd.wire.errors import FrameTooLarge
 
 LENGTH_BYTES: Final = 4
-FIRST_BYTES: Final = 4 * 1024
+INITIAL_CAPACITY_BYTES: Final = 4 * 1024
 """The capacity of a new or idle connection. It is small so that thousands of idle connections are cheap."""
-STEADY_BYTES: Final = 256 * 1024
+STEADY_CAPACITY_BYTES: Final = 256 * 1024
 """A connection that fills its buffer grows to this size, even for small frames. That saves receive calls and lets one
 send answer several 64 KiB batches, which measured a fifth less CPU than a 64 KiB buffer."""
 _SHRINK_AFTER_FRAMES: Final = 32
@@ -29,7 +29,7 @@ class FrameBuffer:
         self._pages: mmap.mmap | None = None  # backs the view above STEADY_CAPACITY_BYTES
         self._start = 0  # the first byte that is not part of a returned frame
         self._stop = 0  # after the last byte received
-        self.wanted_bytes = FIRST_BYTES
+        self.wanted_bytes = INITIAL_CAPACITY_BYTES
         """The capacity that the next `space()` grows to, if it exceeds the current one."""
         self.needed_bytes = 0
         """The size, including its prefix, of a frame that does not fit in the buffer. 0 if there is none."""
@@ -54,9 +54,9 @@ class FrameBuffer:
         """Return a non-empty buffer to receive into. This invalidates all frames returned earlier."""
         if self._start == self._stop:
             self._start = self._stop = 0
-            if self._small_frames >= _SHRINK_AFTER_FRAMES and len(self._view) > STEADY_BYTES:
+            if self._small_frames >= _SHRINK_AFTER_FRAMES and len(self._view) > STEADY_CAPACITY_BYTES:
                 self._small_frames = 0
-                self.wanted_bytes = STEADY_BYTES
+                self.wanted_bytes = STEADY_CAPACITY_BYTES
                 self._release()
         if len(self._view) < self.wanted_bytes or self._stop == len(self._view):
             self._compact_or_grow()
@@ -65,8 +65,8 @@ class FrameBuffer:
     def received(self, size_bytes: int) -> None:
         """Record that *size_bytes* were received into the last `space()`."""
         self._stop += size_bytes
-        if self._stop == len(self._view) and self.wanted_bytes < STEADY_BYTES:
-            self.wanted_bytes = min(2 * len(self._view), STEADY_BYTES)
+        if self._stop == len(self._view) and self.wanted_bytes < STEADY_CAPACITY_BYTES:
+            self.wanted_bytes = min(2 * len(self._view), STEADY_CAPACITY_BYTES)
 
     def allow(self, max_frame_bytes: int) -> None:
         """Change the maximum frame size."""
@@ -96,14 +96,14 @@ class FrameBuffer:
             self._plan_growth(LENGTH_BYTES + size)
             return None
         self._start = stop
-        self._small_frames = self._small_frames + 1 if size < STEADY_BYTES else 0
+        self._small_frames = self._small_frames + 1 if size < STEADY_CAPACITY_BYTES else 0
         return self._view[body:stop]
 
     def release_idle(self) -> None:
         """Release the buffer if nothing is pending. Frames returned earlier remain valid."""
         if self._start == self._stop:
             self._start = self._stop = self._small_frames = 0
-            self.wanted_bytes = FIRST_BYTES
+            self.wanted_bytes = INITIAL_CAPACITY_BYTES
             self.needed_bytes = 0
             self._release()
 
@@ -116,7 +116,7 @@ class FrameBuffer:
         """Shrink the buffer to the pending bytes. Frames returned earlier remain valid."""
         self.release_idle()
         if self._start < self._stop:
-            self._reallocate(max(self.pending_bytes, FIRST_BYTES))
+            self._reallocate(max(self.pending_bytes, INITIAL_CAPACITY_BYTES))
             self.wanted_bytes = len(self._view)
             self._plan_growth(self._pending_frame_bytes())
 
@@ -139,14 +139,14 @@ class FrameBuffer:
             self._view[:length] = self._view[self._start : self._stop]
             self._start, self._stop = 0, length
             return
-        size = max(self.wanted_bytes, length + FIRST_BYTES)
+        size = max(self.wanted_bytes, length + INITIAL_CAPACITY_BYTES)
         if self._pages is None or self._start or not self._grow_in_place(size):
             self._reallocate(size)
 
     def _reallocate(self, size: int) -> None:
         pending = self._view[self._start : self._stop]
         # Large buffers use anonymous mappings: untouched pages take no memory, and they can grow without a copy.
-        pages = mmap.mmap(-1, size, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS) if size > STEADY_BYTES else None
+        pages = mmap.mmap(-1, size, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS) if size > STEADY_CAPACITY_BYTES else None
         grown = memoryview(bytearray(size) if pages is None else pages)
         grown[: len(pending)] = pending
         self._view, self._pages = grown, pages

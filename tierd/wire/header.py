@@ -3,7 +3,7 @@
 import struct
 from typing import Final, NamedTuple
 
-from tierd.base.session import NOBODY, Session
+from tierd.base.session import NO_SESSION, Session
 from tierd.wire.api import API, has_flexible_header
 from tierd.wire.errors import BadFrame
 from tierd.wire.primitives import I32, skip_tags
@@ -19,7 +19,7 @@ class RequestHeader(NamedTuple):
     version: int
     correlation_id: int
     client_id: str | None
-    session: Session = NOBODY
+    session: Session = NO_SESSION
     """The sender's identity, which comes from the connection and not from the frame."""
 
     @property
@@ -28,7 +28,7 @@ class RequestHeader(NamedTuple):
         return f"/{self.session.host}"
 
 
-def parse_request_header(frame: memoryview, session: Session = NOBODY) -> tuple[RequestHeader, int]:
+def parse_request_header(frame: memoryview, session: Session = NO_SESSION) -> tuple[RequestHeader, int]:
     """Return the header and the position of the body. Raise BadFrame for a truncated frame or an unknown API.
 
     The version may be unsupported (see `is_served`). The caller needs the header to answer such a request.

@@ -14,7 +14,7 @@ I32: Final = struct.Struct(">i")
 
 TopicKey = str | bytes
 """A topic's name, or the 16 bytes of its id."""
-MOST_TAGS: Final = 32
+MAX_TAGS: Final = 32
 """The limit on tagged fields per section. Kafka defines few; each costs event loop time, even before authentication."""
 _ID_BYTES: Final = 16
 _VARINT_BITS: Final = 35  # five bytes carry a 32-bit number
@@ -65,7 +65,7 @@ def read_compact_string(frame: memoryview, position: int) -> tuple[str | None, i
     return str(frame[position:stop], "utf-8"), stop
 
 
-def named(value: str | None, what: str) -> str:
+def require_non_null(value: str | None, what: str) -> str:
     if value is None:
         raise BadFrame(f"{what} is null")
     return value
@@ -74,7 +74,7 @@ def named(value: str | None, what: str) -> str:
 def read_compact_topic(frame: memoryview, position: int) -> tuple[TopicKey, int]:
     """Read a topic name, which must not be null."""
     name, position = read_compact_string(frame, position)
-    return named(name, "topic name"), position
+    return require_non_null(name, "topic name"), position
 
 
 def read_topic_id(frame: memoryview, position: int) -> tuple[TopicKey, int]:
@@ -108,7 +108,7 @@ def skip_tags(frame: memoryview, position: int) -> int:
     if frame[position] == 0:
         return position + 1
     count, position = read_uvarint(frame, position)
-    for _ in range(tags(count)):
+    for _ in range(check_tag_count(count)):
         _, position = read_uvarint(frame, position)
         size, position = read_uvarint(frame, position)
         position += size
@@ -117,13 +117,13 @@ def skip_tags(frame: memoryview, position: int) -> int:
     return position
 
 
-def tags(count: int) -> int:
-    if count > MOST_TAGS:
-        raise BadFrame(f"{count} tagged fields in one section, the limit is {MOST_TAGS}")
+def check_tag_count(count: int) -> int:
+    if count > MAX_TAGS:
+        raise BadFrame(f"{count} tagged fields in one section, the limit is {MAX_TAGS}")
     return count
 
 
-def rows_left(left: int, count: int) -> int:
+def deduct_rows(left: int, count: int) -> int:
     """Subtract one topic and its *count* partitions from the request's row budget *left*, and return the rest."""
     left -= count + 1
     if left < 0:
@@ -131,7 +131,7 @@ def rows_left(left: int, count: int) -> int:
     return left
 
 
-def at_end(frame: memoryview, position: int) -> None:
+def check_at_end(frame: memoryview, position: int) -> None:
     """Reject trailing bytes, which mean that the client encoded a different schema."""
     if position != len(frame):
         raise BadFrame(f"{len(frame) - position} bytes left after the last field")

@@ -15,10 +15,10 @@ from tierd.wire.primitives import (
     I32,
     TopicKey,
     as_name,
-    at_end,
+    check_at_end,
     compact_string,
     compact_topic,
-    named,
+    deduct_rows,
     read_compact_count,
     read_compact_string,
     read_compact_topic,
@@ -26,7 +26,7 @@ from tierd.wire.primitives import (
     read_string,
     read_topic_id,
     read_uvarint,
-    rows_left,
+    require_non_null,
     skip_tags,
     string,
     uvarint,
@@ -44,7 +44,7 @@ _NO_ERRORS_COMPACT: Final = b"\1\0\0"  # the same, plus empty tagged fields
 _TOPIC_IDS_FROM: Final = API[ApiKey.PRODUCE].topic_ids_from
 _NO_NAMES: Final[Mapping[bytes, str]] = {}
 _TopicRows = list[tuple[TopicKey, list[tuple[int, memoryview | None]]]]
-MOST_ROWS: Final = 20_000
+MAX_ROWS: Final = 20_000
 """The limit on topics plus partitions per request. The Java producer stays below it with its default request size."""
 
 
@@ -79,7 +79,7 @@ class PartitionProduced(NamedTuple):
     message: str | None = None
 
 
-def repeats(request: ProduceRequest) -> bool:
+def has_duplicate_partitions(request: ProduceRequest) -> bool:
     """Return whether a partition occurs twice. Kafka then keeps the last batch and silently drops the others."""
     topics = request.topics
     if len(topics) == 1 and len(topics[0][1]) == 1:
@@ -107,11 +107,11 @@ def _decode_legacy(frame: memoryview, position: int, version: int) -> ProduceReq
     acks, timeout_ms = _ACKS_TIMEOUT.unpack_from(frame, position)
     topic_count, position = read_count(frame, position + _ACKS_TIMEOUT.size)
     topics: list[tuple[str, list[tuple[int, memoryview | None]]]] = []
-    left = MOST_ROWS
+    left = MAX_ROWS
     for _ in range(topic_count):
         name, position = read_string(frame, position)
         count, position = read_count(frame, position)
-        left = rows_left(left, count)
+        left = deduct_rows(left, count)
         partitions: list[tuple[int, memoryview | None]] = []
         for _ in range(count):
             index, size = _INDEX_SIZE.unpack_from(frame, position)
@@ -121,8 +121,8 @@ def _decode_legacy(frame: memoryview, position: int, version: int) -> ProduceReq
                 continue
             partitions.append((index, _slice_records(frame, position, size)))
             position += size
-        topics.append((named(name, "topic name"), partitions))
-    at_end(frame, position)
+        topics.append((require_non_null(name, "topic name"), partitions))
+    check_at_end(frame, position)
     return ProduceRequest(transactional_id, acks, timeout_ms, topics)
 
 
@@ -133,11 +133,11 @@ def _decode_flexible(frame: memoryview, position: int, names: Mapping[bytes, str
     acks, timeout_ms = _ACKS_TIMEOUT.unpack_from(frame, position)
     topic_count, position = read_compact_count(frame, position + _ACKS_TIMEOUT.size)
     topics: _TopicRows = []
-    left = MOST_ROWS
+    left = MAX_ROWS
     for _ in range(topic_count):
         topic, position = read_topic(frame, position)
         count, position = read_compact_count(frame, position)
-        left = rows_left(left, count)
+        left = deduct_rows(left, count)
         partitions: list[tuple[int, memoryview | None]] = []
         for _ in range(count):
             (index,) = unpack(frame, position)
@@ -152,7 +152,7 @@ def _decode_flexible(frame: memoryview, position: int, names: Mapping[bytes, str
             partitions.append((index, records))
         position = skip_tags(frame, position)
         topics.append((topic, partitions))
-    at_end(frame, skip_tags(frame, position))
+    check_at_end(frame, skip_tags(frame, position))
     if names is None:
         return ProduceRequest(transactional_id, acks, timeout_ms, topics)  # type: ignore[arg-type]
     return _resolve_topic_ids(ProduceRequest(transactional_id, acks, timeout_ms, []), topics, names)
@@ -173,7 +173,7 @@ def _resolve_topic_ids(request: ProduceRequest, topics: _TopicRows, names: Mappi
     return request._replace(ids=ids, unknown=unknown)
 
 
-def keyed(
+def key_by_topic_id(
     request: ProduceRequest, topics: Sequence[tuple[str, list[PartitionProduced]]]
 ) -> Sequence[tuple[TopicKey, list[PartitionProduced]]]:
     """Key the responses to *request* by topic id, and add UNKNOWN_TOPIC_ID errors for the unknown ids."""

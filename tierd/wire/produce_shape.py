@@ -29,7 +29,7 @@ _MAX_PREFIX_BYTES: Final = (
 )
 
 
-class ProduceShape:
+class ProduceTemplate:
     """The constant fields of one client's requests: topic, partition, acks, transactional id and version."""
 
     __slots__ = ("_head", "_length", "acks", "partition", "topic", "topic_id", "transactional_id")
@@ -53,13 +53,13 @@ class ProduceShape:
         return b"".join((self._length, frame[_KEY_END:_BODY], self._head, row, _RESPONSE_TAIL))
 
 
-class ProduceShapes:
+class ProduceTemplateCache:
     """The bounded set of templates of one connection."""
 
     __slots__ = ("_size_at", "_templates")
 
     def __init__(self) -> None:
-        self._templates: dict[bytes, ProduceShape] = {}
+        self._templates: dict[bytes, ProduceTemplate] = {}
         self._size_at = 0  # the position of the records length, which all cached templates share
 
     def learn(self, frame: memoryview, header: RequestHeader, request: ProduceRequest) -> None:
@@ -80,7 +80,7 @@ class ProduceShapes:
         if size_at != self._size_at or len(self._templates) >= min(_MAX_TEMPLATES, _MAX_TOTAL_BYTES // size_at):
             self._templates.clear()
             self._size_at = size_at
-        self._templates[_key(frame, size_at)] = ProduceShape(
+        self._templates[_key(frame, size_at)] = ProduceTemplate(
             topic,
             None if request.ids is None else request.ids[topic],
             partition,
@@ -88,7 +88,7 @@ class ProduceShapes:
             request.transactional_id,
         )
 
-    def match(self, frame: memoryview) -> tuple[ProduceShape, memoryview] | None:
+    def match(self, frame: memoryview) -> tuple[ProduceTemplate, memoryview] | None:
         """Return the template of *frame* and a writable view of its records, or None if it needs the full decoder."""
         shape = self._templates.get(_key(frame, self._size_at))
         if shape is None:

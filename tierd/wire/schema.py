@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 from kio.schema.errors import ErrorCode as KioErrorCode
 
 from tierd.wire.errors import BadFrame
-from tierd.wire.primitives import I16, I32, read_compact_string, read_string, read_uvarint, tags
+from tierd.wire.primitives import I16, I32, check_tag_count, read_compact_string, read_string, read_uvarint
 
 MAX_ELEMENTS: Final = 100_000
 """The limit on array elements per request. Kafka has none, but a byte on the wire may take a hundred in memory."""
@@ -26,7 +26,7 @@ _MAX_DURATION: Final = datetime.timedelta(days=999_999_998)
 _UUID_BYTES: Final = 16
 
 
-class Input:
+class DecodeCursor:
     """The read position and remaining element budget of one request body."""
 
     __slots__ = ("elements", "frame", "position")
@@ -67,13 +67,13 @@ class Input:
         return count
 
 
-Reader = Callable[[Input], Any]
+Reader = Callable[[DecodeCursor], Any]
 
 
 def _fixed_reader(form: str) -> Reader:
     code = struct.Struct(form)
 
-    def read(source: Input) -> Any:
+    def read(source: DecodeCursor) -> Any:
         (value,) = code.unpack_from(source.frame, source.position)
         source.position += code.size
         return value
@@ -86,13 +86,13 @@ _I32: Final = _fixed_reader(">i")
 _I64: Final = _fixed_reader(">q")
 
 
-def _read_uuid(source: Input) -> uuid.UUID | None:
+def _read_uuid(source: DecodeCursor) -> uuid.UUID | None:
     """The zero id means null."""
     value = uuid.UUID(bytes=bytes(source.take(_UUID_BYTES)))
     return value if value.int else None
 
 
-def _read_error(source: Input) -> KioErrorCode:
+def _read_error(source: DecodeCursor) -> KioErrorCode:
     code = _I16(source)
     try:
         return KioErrorCode(code)
@@ -100,14 +100,14 @@ def _read_error(source: Input) -> KioErrorCode:
         raise BadFrame(f"unknown error code {code}") from error
 
 
-def _read_i64_timedelta(source: Input) -> datetime.timedelta:
+def _read_i64_timedelta(source: DecodeCursor) -> datetime.timedelta:
     """Read milliseconds, clamped to the range of a timedelta (about two million years)."""
     value = _I64(source)
     limit = int(_MAX_DURATION.total_seconds()) * 1000
     return datetime.timedelta(milliseconds=max(-limit, min(limit, value)))
 
 
-def _read_datetime(source: Input) -> datetime.datetime | None:
+def _read_datetime(source: DecodeCursor) -> datetime.datetime | None:
     value = _I64(source)
     if value == -1:
         return None
@@ -133,22 +133,22 @@ _PRIMITIVES: Final[dict[str, Reader]] = {
 }
 
 
-def _read_string(source: Input) -> str | None:
+def _read_string(source: DecodeCursor) -> str | None:
     value, source.position = read_string(source.frame, source.position)
     return value
 
 
-def _read_compact_string(source: Input) -> str | None:
+def _read_compact_string(source: DecodeCursor) -> str | None:
     value, source.position = read_compact_string(source.frame, source.position)
     return value
 
 
-def _read_bytes(source: Input) -> bytes | None:
+def _read_bytes(source: DecodeCursor) -> bytes | None:
     size = _I32(source)
     return None if size < 0 else bytes(source.take(size))
 
 
-def _read_compact_bytes(source: Input) -> bytes | None:
+def _read_compact_bytes(source: DecodeCursor) -> bytes | None:
     size = source.uvarint()
     return None if size == 0 else bytes(source.take(size - 1))
 
@@ -163,7 +163,7 @@ _SIZED: Final[dict[tuple[str, bool], Reader]] = {
 }
 
 
-class Shape(NamedTuple):
+class FieldSpec(NamedTuple):
     """The type of one field of a kio class."""
 
     name: str
@@ -177,11 +177,11 @@ class Shape(NamedTuple):
     """`dataclasses.MISSING` if the field has no default."""
 
 
-_field_specs: Final[dict[type[Any], tuple[Shape, ...]]] = {}
+_field_specs: Final[dict[type[Any], tuple[FieldSpec, ...]]] = {}
 _readers: Final[dict[type[Any], Reader]] = {}
 
 
-def shapes(entity: type[Any]) -> tuple[Shape, ...]:
+def field_specs(entity: type[Any]) -> tuple[FieldSpec, ...]:
     """Return the fields of a kio class in wire order."""
     specs = _field_specs.get(entity)
     if specs is None:
@@ -191,7 +191,7 @@ def shapes(entity: type[Any]) -> tuple[Shape, ...]:
     return specs
 
 
-def _create_field_spec(field: "dataclasses.Field[Any]", hint: Any) -> Shape:
+def _create_field_spec(field: "dataclasses.Field[Any]", hint: Any) -> FieldSpec:
     nullable = False
     if typing.get_origin(hint) in (types.UnionType, typing.Union):
         nullable = True
@@ -202,7 +202,7 @@ def _create_field_spec(field: "dataclasses.Field[Any]", hint: Any) -> Shape:
         if typing.get_origin(hint) in (types.UnionType, typing.Union):  # an array of nullable ids
             (hint,) = (inner for inner in typing.get_args(hint) if inner is not types.NoneType)
     nested = hint if dataclasses.is_dataclass(hint) else None
-    return Shape(
+    return FieldSpec(
         field.name,
         field.metadata.get("kafka_type"),
         typing.cast("type[Any] | None", nested),
@@ -213,7 +213,7 @@ def _create_field_spec(field: "dataclasses.Field[Any]", hint: Any) -> Shape:
     )
 
 
-def reader(entity: type[Any]) -> Reader:
+def get_reader(entity: type[Any]) -> Reader:
     """Return a function that reads one *entity*. It raises BadFrame and the errors listed in `primitives`."""
     read = _readers.get(entity)
     if read is None:
@@ -223,10 +223,12 @@ def reader(entity: type[Any]) -> Reader:
 
 def _make_reader(entity: type[Any]) -> Reader:
     flexible: bool = entity.__flexible__
-    plain = tuple((spec.name, _field_reader(spec, flexible)) for spec in shapes(entity) if spec.tag is None)
-    tagged = {spec.tag: (spec.name, _field_reader(spec, flexible)) for spec in shapes(entity) if spec.tag is not None}
+    plain = tuple((spec.name, _field_reader(spec, flexible)) for spec in field_specs(entity) if spec.tag is None)
+    tagged = {
+        spec.tag: (spec.name, _field_reader(spec, flexible)) for spec in field_specs(entity) if spec.tag is not None
+    }
 
-    def read(source: Input) -> Any:
+    def read(source: DecodeCursor) -> Any:
         values = {name: read_field(source) for name, read_field in plain}
         if flexible:
             _read_tags(source, tagged, values)
@@ -235,8 +237,8 @@ def _make_reader(entity: type[Any]) -> Reader:
     return read
 
 
-def _read_tags(source: Input, tagged: dict[int, tuple[str, Reader]], values: dict[str, Any]) -> None:
-    for _ in range(tags(source.uvarint())):
+def _read_tags(source: DecodeCursor, tagged: dict[int, tuple[str, Reader]], values: dict[str, Any]) -> None:
+    for _ in range(check_tag_count(source.uvarint())):
         tag, size = source.uvarint(), source.uvarint()
         stop = source.position + size
         known = tagged.get(tag)
@@ -249,12 +251,12 @@ def _read_tags(source: Input, tagged: dict[int, tuple[str, Reader]], values: dic
             raise BadFrame(f"tagged field {name} ends at byte {source.position} instead of {stop}")
 
 
-def _field_reader(spec: Shape, flexible: bool) -> Reader:
+def _field_reader(spec: FieldSpec, flexible: bool) -> Reader:
     element = _element_reader(spec, flexible)
     if not spec.array:
         return element
 
-    def read(source: Input) -> tuple[Any, ...] | None:
+    def read(source: DecodeCursor) -> tuple[Any, ...] | None:
         count = source.count(source.uvarint() - 1 if flexible else _I32(source))
         if count < 0:
             if not spec.nullable:
@@ -265,9 +267,9 @@ def _field_reader(spec: Shape, flexible: bool) -> Reader:
     return read
 
 
-def _element_reader(spec: Shape, flexible: bool) -> Reader:
+def _element_reader(spec: FieldSpec, flexible: bool) -> Reader:
     if spec.entity is not None:
-        nested = reader(spec.entity)
+        nested = get_reader(spec.entity)
         return _nullable_reader(nested) if spec.nullable and not spec.array and spec.tag is None else nested
     kafka_type = spec.kafka_type or ""
     if kafka_type in _PRIMITIVES:
@@ -276,7 +278,7 @@ def _element_reader(spec: Shape, flexible: bool) -> Reader:
     if spec.nullable and not spec.array:
         return sized
 
-    def read(source: Input) -> Any:
+    def read(source: DecodeCursor) -> Any:
         value = sized(source)
         if value is None:
             raise BadFrame(f"{spec.name} is null")
@@ -288,7 +290,7 @@ def _element_reader(spec: Shape, flexible: bool) -> Reader:
 def _nullable_reader(nested: Reader) -> Reader:
     """Wrap the reader of a nullable struct, which starts with a byte that is negative for null (KIP-893)."""
 
-    def read(source: Input) -> Any:
+    def read(source: DecodeCursor) -> Any:
         return None if source.take(1)[0] >= 0x80 else nested(source)
 
     return read

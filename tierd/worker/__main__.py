@@ -2,15 +2,15 @@
 
 import os
 
-from tierd.base.logs import to_stderr
+from tierd.base.logs import configure_logging
 from tierd.ipc.child_main import child_arguments, run_child
 from tierd.storage.disk import PosixDisk
-from tierd.worker.process import WorkerProcess
+from tierd.worker.process import WorkerHandlers
 
 if __name__ == "__main__":
     parser = child_arguments("tierd.worker")
     parser.add_argument("--nice", type=int, default=0, help="increment of the process's nice value")
     arguments = parser.parse_args()
-    to_stderr(arguments.log_level)
+    configure_logging(arguments.log_level)
     os.nice(arguments.nice)
-    run_child("the worker", arguments.fd, lambda rpc, _: WorkerProcess(rpc, PosixDisk()))
+    run_child("the worker", arguments.fd, lambda rpc, _: WorkerHandlers(rpc, PosixDisk()))

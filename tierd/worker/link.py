@@ -13,15 +13,15 @@ from typing import IO, Final
 
 from tierd.base.clock import Clock
 from tierd.base.errors import WorkerGone
-from tierd.ipc.child import Child
+from tierd.ipc.child import ChildProcess
 from tierd.storage.compaction.job import CleanedGroup, CleanJob, CleanReport
-from tierd.storage.look import Look, Verdict
+from tierd.storage.look import RecordChecks, ValidationResult
 from tierd.worker.messages import Clean, Ping, ValidateBatch
 
 log = logging.getLogger(__name__)
 
 COMMAND = (sys.executable, "-P", "-m", "tierd.worker")
-CLEANING = (*COMMAND, "--nice", "10")
+LOW_PRIORITY_COMMAND = (*COMMAND, "--nice", "10")
 """Runs a low-priority worker, so that compaction uses only the CPU time that clients leave."""
 
 PING_AFTER_S: Final = 10.0
@@ -30,12 +30,12 @@ PING_TIMEOUT_S: Final = 60.0
 """The worker is killed if a ping takes longer, because an unvalidated batch blocks all appends to its partition."""
 
 
-class WorkerLink:
+class WorkerClient:
     """Implements the broker's ports for compaction and batch validation."""
 
     def __init__(self, clock: Clock, *, command: Sequence[str] = COMMAND) -> None:
-        self.look_s, self.silent_s = PING_AFTER_S, PING_TIMEOUT_S
-        self._child = Child("the worker", command, clock, WorkerGone)
+        self.ping_after_s, self.ping_timeout_s = PING_AFTER_S, PING_TIMEOUT_S
+        self._child = ChildProcess("the worker", command, clock, WorkerGone)
         self._start_lock = asyncio.Lock()
         self.starts = 0
 
@@ -52,7 +52,7 @@ class WorkerLink:
         await self._ensure_started()
         return await self._child.rpc.stream(Clean(job), take)
 
-    async def look(self, batch: memoryview, look: Look) -> Verdict:
+    async def look(self, batch: memoryview, look: RecordChecks) -> ValidationResult:
         """Validate the records of *batch* in the worker. Raises WorkerGone or CallFailed."""
         await self._ensure_started()
         try:
@@ -63,10 +63,10 @@ class WorkerLink:
         except OSError as error:
             raise WorkerGone(f"cannot pass the batch to the worker in shared memory: {error}") from error
 
-    async def _call_with_pings(self, request: ValidateBatch, fd: int) -> Verdict:
+    async def _call_with_pings(self, request: ValidateBatch, fd: int) -> ValidationResult:
         task = asyncio.ensure_future(self._child.rpc.call(request, fds=[fd]))
         try:
-            while not (await asyncio.wait({task}, timeout=self.look_s))[0]:
+            while not (await asyncio.wait({task}, timeout=self.ping_after_s))[0]:
                 await self._kill_if_unresponsive()
             return task.result()
         finally:
@@ -74,7 +74,7 @@ class WorkerLink:
 
     async def _kill_if_unresponsive(self) -> None:
         try:
-            async with asyncio.timeout(self.silent_s):
+            async with asyncio.timeout(self.ping_timeout_s):
                 await self._child.rpc.call(Ping())
         except TimeoutError:
             log.error("the worker is unresponsive; killing it", extra={"pid": self.pid})

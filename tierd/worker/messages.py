@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 from tierd.ipc.calls import Request, StreamingRequest
 from tierd.storage.compaction.job import CleanedGroup, CleanJob, CleanReport
-from tierd.storage.look import Look, Verdict
+from tierd.storage.look import RecordChecks, ValidationResult
 
 
 @dataclass(frozen=True)
@@ -15,10 +15,10 @@ class Clean(StreamingRequest[CleanReport, CleanedGroup]):
 
 
 @dataclass(frozen=True)
-class ValidateBatch(Request[Verdict]):
+class ValidateBatch(Request[ValidationResult]):
     """Validate the records of a batch. The batch is in the file whose descriptor accompanies the request."""
 
-    checks: Look
+    checks: RecordChecks
 
 
 @dataclass(frozen=True)

@@ -10,14 +10,14 @@ from tierd.base.disk import Disk
 from tierd.ipc.calls import Call, RpcPeer
 from tierd.storage.compaction.cleaner import Cleaner
 from tierd.storage.compaction.job import CleanedGroup, CleanReport
-from tierd.storage.look import Verdict, look_at_bytes
+from tierd.storage.look import ValidationResult, validate_batch_bytes
 from tierd.worker.messages import Clean, Ping, ValidateBatch
 
 _VALIDATION_THREADS = 4
 """More than one, so that a small batch does not wait for a large one."""
 
 
-class WorkerProcess:
+class WorkerHandlers:
     def __init__(self, rpc: RpcPeer, disk: Disk) -> None:
         self._disk = disk
         self._loop = asyncio.get_running_loop()
@@ -37,9 +37,9 @@ class WorkerProcess:
 
         return await self._loop.run_in_executor(self._cleaner_thread, clean)
 
-    async def _validate(self, request: ValidateBatch, call: Call) -> Verdict:
-        def validate() -> Verdict:
+    async def _validate(self, request: ValidateBatch, call: Call) -> ValidationResult:
+        def validate() -> ValidationResult:
             with open(call.fds[0], "rb", buffering=0) as shared:
-                return look_at_bytes(memoryview(shared.readall()), request.checks)
+                return validate_batch_bytes(memoryview(shared.readall()), request.checks)
 
         return await self._loop.run_in_executor(self._validation_threads, validate)

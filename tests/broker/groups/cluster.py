@@ -2,17 +2,17 @@
 
 import itertools
 
-from tierd.broker.groups.machine import Group
+from tierd.broker.groups.machine import ClassicGroup
 from tierd.broker.groups.model import (
     Action,
     GroupLimits,
-    Join,
-    JoinAnswer,
+    JoinRequest,
+    JoinResult,
     Persist,
     Protocols,
     State,
-    Sync,
-    SyncAnswer,
+    SyncRequest,
+    SyncResult,
 )
 from tierd.wire.errors import ErrorCode
 
@@ -25,9 +25,9 @@ class Cluster:
     """A group and a clock; answers are kept by ticket."""
 
     def __init__(self, limits: GroupLimits | None = None) -> None:
-        self.group = Group("g", limits or GroupLimits())
+        self.group = ClassicGroup("g", limits or GroupLimits())
         self.now = 0
-        self.answers: dict[object, JoinAnswer | SyncAnswer] = {}
+        self.answers: dict[object, JoinResult | SyncResult] = {}
         self.persisted = 0
 
     def did(self, actions: list[Action]) -> None:
@@ -36,7 +36,7 @@ class Cluster:
                 self.persisted += 1
             else:
                 assert action.ticket not in self.answers, "answered twice"
-                self.answers[action.ticket] = action.answer
+                self.answers[action.ticket] = action.result
 
     def join(
         self,
@@ -50,10 +50,10 @@ class Cluster:
     ) -> str:
         """The ticket."""
         ticket = f"join{next(_ids)}"
-        ask = Join(
+        ask = JoinRequest(
             ticket=ticket,
             member_id=member_id,
-            fresh_id=f"m{next(_ids)}",
+            new_id=f"m{next(_ids)}",
             instance_id=instance,
             client_id="c",
             client_host="/",
@@ -62,7 +62,7 @@ class Cluster:
             protocol_type=kind,
             protocols=protocols,
             id_required=id_required,
-            knows_skip=knows_skip,
+            supports_skip=knows_skip,
         )
         self.did(self.group.join(ask, self.now))
         return ticket
@@ -77,7 +77,7 @@ class Cluster:
         protocol: str | None = None,
     ) -> str:
         ticket = f"sync{next(_ids)}"
-        ask = Sync(
+        ask = SyncRequest(
             ticket=ticket,
             member_id=member_id,
             instance_id=instance,
@@ -98,14 +98,14 @@ class Cluster:
             assert self.group.wake_ms is None or self.group.wake_ms > self.now, "would tick for ever"
         self.now = end
 
-    def joined(self, ticket: object) -> JoinAnswer:
+    def joined(self, ticket: object) -> JoinResult:
         answer = self.answers[ticket]
-        assert isinstance(answer, JoinAnswer)
+        assert isinstance(answer, JoinResult)
         return answer
 
-    def synced(self, ticket: object) -> SyncAnswer:
+    def synced(self, ticket: object) -> SyncResult:
         answer = self.answers[ticket]
-        assert isinstance(answer, SyncAnswer)
+        assert isinstance(answer, SyncResult)
         return answer
 
     def beat(self, member_id: str, instance: str | None = None) -> ErrorCode:

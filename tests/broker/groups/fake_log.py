@@ -4,8 +4,8 @@ from collections.abc import AsyncIterator, Callable, Iterable
 
 from tierd.base.errors import CorruptFile, DiskFull
 from tierd.base.ids import Uuid
-from tierd.broker.groups.ports import Layout
-from tierd.storage.batch import patch, walk
+from tierd.broker.groups.ports import TopicLayout
+from tierd.storage.batch import assign_offset_and_epoch, iter_batches
 
 
 class FakeLog:
@@ -37,7 +37,7 @@ class FakeLog:
             raise DiskFull("below the reserve")
         held = self.batches.setdefault(partition, bytearray())
         placed = bytearray(batch)
-        patch(placed, 0, self.end(partition), 1)
+        assign_offset_and_epoch(placed, 0, self.end(partition), 1)
         held += placed
         self.on_append()
 
@@ -46,11 +46,11 @@ class FakeLog:
         seen, end = self._ends.get(partition, (0, 0))
         if seen > len(held):
             seen, end = 0, 0  # somebody has cut it
-        end = max([end, *(header.next_offset for _, header in walk(bytes(held[seen:])))])
+        end = max([end, *(header.next_offset for _, header in iter_batches(bytes(held[seen:])))])
         self._ends[partition] = len(held), end
         return end
 
-    def told(self, partition: int, wrong: Iterable[str]) -> None:
+    def report_load_errors(self, partition: int, wrong: Iterable[str]) -> None:
         self.wrong[partition] = tuple(wrong)
 
     async def replay(self, partition: int) -> AsyncIterator[bytes]:
@@ -58,7 +58,7 @@ class FakeLog:
         if self.broken:
             raise CorruptFile(f"partition {partition}", 0, "bad batch")
         raw = bytes(self.batches.get(partition, b""))
-        for position, header in walk(raw):
+        for position, header in iter_batches(raw):
             yield raw[position : position + header.size_bytes]
 
 
@@ -71,9 +71,9 @@ class FakeTopics:
     def topic_id(self, topic: str, partition: int) -> Uuid | None:
         return self.ids.get(topic) if partition < 3 else None
 
-    def layout(self, topic: str) -> Layout | None:
+    def layout(self, topic: str) -> TopicLayout | None:
         topic_id = self.ids.get(topic)
-        return None if topic_id is None else Layout(topic_id, self.partitions.get(topic, 3))
+        return None if topic_id is None else TopicLayout(topic_id, self.partitions.get(topic, 3))
 
     def names(self) -> list[str]:
         return list(self.ids)

@@ -1,7 +1,7 @@
 """What groups are told of transactions."""
 
 from tierd.base.ids import TopicPartition
-from tierd.broker.transactions.ports import Question
+from tierd.broker.transactions.ports import VerificationQuery
 from tierd.wire.errors import ErrorCode
 
 
@@ -12,9 +12,9 @@ class OneTransaction:
         self.answer = answer
         self.asked: list[tuple[str, bool]] = []
 
-    def covers(self, question: Question) -> bool:
+    def covers(self, question: VerificationQuery) -> bool:
         return False
 
-    async def verify(self, question: Question, *, add: bool) -> dict[TopicPartition, ErrorCode]:
+    async def verify(self, question: VerificationQuery, *, add: bool) -> dict[TopicPartition, ErrorCode]:
         self.asked += [(str(place), add) for place in question.partitions]
         return {} if self.answer is ErrorCode.NONE else dict.fromkeys(question.partitions, self.answer)

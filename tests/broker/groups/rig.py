@@ -10,14 +10,14 @@ from typing import Any
 from kio.index import load_request_schema
 
 from kit.clock import FakeClock
-from tierd.broker.groups.admin import GroupAdmin
-from tierd.broker.groups.consumer.groups import ConsumerGroups
-from tierd.broker.groups.consumer.handlers import ConsumerHandlers
-from tierd.broker.groups.consumer.mixed import MixedGroups
-from tierd.broker.groups.coordinator import Coordinator
+from tierd.broker.groups.admin import GroupAdminHandlers
+from tierd.broker.groups.consumer.groups import ConsumerGroupManager
+from tierd.broker.groups.consumer.handlers import ConsumerGroupHandlers
+from tierd.broker.groups.consumer.mixed import ClassicMemberAdapter
+from tierd.broker.groups.coordinator import GroupCoordinator
 from tierd.broker.groups.handlers import GroupHandlers
 from tierd.broker.groups.model import GroupLimits
-from tierd.broker.transactions.ports import Verifier
+from tierd.broker.transactions.ports import TransactionVerifier
 from tierd.wire.api import ApiKey
 from tierd.wire.control import make_response
 from tierd.wire.errors import ErrorCode
@@ -31,25 +31,27 @@ class Rig:
     """Handlers over a fake log; `restart` begins again with the same log."""
 
     def __init__(
-        self, log: FakeLog | None = None, limits: GroupLimits | None = None, verifier: Verifier | None = None
+        self, log: FakeLog | None = None, limits: GroupLimits | None = None, verifier: TransactionVerifier | None = None
     ) -> None:
         self.log = log or FakeLog()
         self.clock = FakeClock()
         self.topics = FakeTopics()
         self.nodes = FakeNodes()
-        self.coordinator = Coordinator(self.log, self.clock, limits=limits)
+        self.coordinator = GroupCoordinator(self.log, self.clock, limits=limits)
         ids = self._ids = itertools.count(1)
-        self.consumers = ConsumerGroups(self.coordinator, self.topics)
+        self.consumers = ConsumerGroupManager(self.coordinator, self.topics)
         handlers = GroupHandlers(
             self.coordinator,
             self.topics,
             self.nodes,
             verifier=verifier or OneTransaction(),
-            mixed=MixedGroups(self.coordinator, self.consumers, self.topics),
+            mixed=ClassicMemberAdapter(self.coordinator, self.consumers, self.topics),
             new_id=lambda: f"id{next(ids)}",
         )
-        consumers = ConsumerHandlers(self.coordinator, self.consumers, self.topics, new_id=lambda: f"id{next(ids)}")
-        admin = GroupAdmin(self.coordinator, self.topics)
+        consumers = ConsumerGroupHandlers(
+            self.coordinator, self.consumers, self.topics, new_id=lambda: f"id{next(ids)}"
+        )
+        admin = GroupAdminHandlers(self.coordinator, self.topics)
         self._table = {**handlers.table(), **consumers.table(), **admin.table()}
 
     def restart(self) -> "Rig":

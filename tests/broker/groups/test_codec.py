@@ -10,8 +10,8 @@ from kit.golden import golden
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
 from tierd.broker.groups.codec import (
-    Commit,
     CommitKey,
+    OffsetCommit,
     decode_commit,
     decode_group,
     decode_key,
@@ -20,10 +20,10 @@ from tierd.broker.groups.codec import (
     encode_group,
     encode_group_key,
 )
-from tierd.broker.groups.model import StoredGroup, StoredMember
+from tierd.broker.groups.model import GroupRecord, MemberRecord
 from tierd.broker.groups.replay import GroupReplay
 from tierd.broker.key_hash import partition_of
-from tierd.storage.batch import ControlType, encode_batch, encode_control_batch, walk
+from tierd.storage.batch import ControlType, encode_batch, encode_control_batch, iter_batches
 from tierd.storage.records import Record, iter_records
 
 TRANSACTIONAL = 0x10
@@ -46,7 +46,7 @@ def again(key: bytes, value: bytes) -> tuple[bytes, bytes]:
 def test_recorded_records_come_out_byte_for_byte() -> None:
     raw = recorded()
     count = 0
-    for position, header in walk(raw):
+    for position, header in iter_batches(raw):
         batch = raw[position : position + header.size_bytes]
         records = list(iter_records(batch, header))
         for record in records:
@@ -73,9 +73,9 @@ def test_recorded_state() -> None:
 
 @pytest.mark.parametrize("name", ["offset", "group", "member"])
 def test_every_truncation_is_an_error_or_the_good_part(name: str) -> None:
-    commit = Commit(offset=5, leader_epoch=1, metadata="m", commit_ms=7, topic_id=Uuid(bytes(range(16))))
-    member = StoredMember("m", "i", "c", "/h", 1, 2, b"sub", b"ass")
-    group = StoredGroup("consumer", 3, "range", "m", (member,) if name == "member" else ())
+    commit = OffsetCommit(offset=5, leader_epoch=1, metadata="m", commit_ms=7, topic_id=Uuid(bytes(range(16))))
+    member = MemberRecord("m", "i", "c", "/h", 1, 2, b"sub", b"ass")
+    group = GroupRecord("consumer", 3, "range", "m", (member,) if name == "member" else ())
     raw = encode_commit(commit) if name == "offset" else encode_group(group, 9)
     decode = decode_commit if name == "offset" else decode_group
     for stop in range(len(raw)):
@@ -85,10 +85,10 @@ def test_every_truncation_is_an_error_or_the_good_part(name: str) -> None:
 
 def test_mutations_raise_only_corrupt_file() -> None:
     dice = random.Random(3)
-    member = StoredMember("m", "i", "c", "/h", 1, 2, b"sub", b"ass")
+    member = MemberRecord("m", "i", "c", "/h", 1, 2, b"sub", b"ass")
     values = [
-        (decode_group, encode_group(StoredGroup("consumer", 3, "range", "m", (member, member)), 9)),
-        (decode_commit, encode_commit(Commit(offset=5, leader_epoch=1, metadata="m", commit_ms=7))),
+        (decode_group, encode_group(GroupRecord("consumer", 3, "range", "m", (member, member)), 9)),
+        (decode_commit, encode_commit(OffsetCommit(offset=5, leader_epoch=1, metadata="m", commit_ms=7))),
         (decode_key, encode_commit_key(CommitKey("g", "t", 1))),
     ]
     for _ in range(10_000):
@@ -108,7 +108,7 @@ numbers = st.integers(0, 2**63 - 1)
 
 @given(
     st.builds(
-        Commit,
+        OffsetCommit,
         offset=numbers,
         leader_epoch=st.none() | st.integers(0, 2**31 - 1),
         metadata=texts,
@@ -116,12 +116,12 @@ numbers = st.integers(0, 2**63 - 1)
         topic_id=st.none() | st.builds(Uuid, st.binary(min_size=16, max_size=16)),
     )
 )
-def test_commits_round_trip(commit: Commit) -> None:
+def test_commits_round_trip(commit: OffsetCommit) -> None:
     assert decode_commit(encode_commit(commit), "") == commit
 
 
 def test_a_commit_with_an_expiry_is_written_as_kafka_writes_it() -> None:
-    commit = Commit(offset=5, leader_epoch=None, metadata="m", commit_ms=7, expire_ms=9)
+    commit = OffsetCommit(offset=5, leader_epoch=None, metadata="m", commit_ms=7, expire_ms=9)
     raw = encode_commit(commit)
     assert raw == bytes.fromhex("0001 0000000000000005 0001 6d 0000000000000007 0000000000000009")
     assert decode_commit(raw, "") == commit
@@ -150,7 +150,7 @@ def test_older_and_newer_groups_are_read() -> None:
     )
     for raw, rebalance in ((v0, 2), (v1, 1), (v2, 1), (v4, 1)):
         group = decode_group(bytes.fromhex(raw), "")
-        assert group.members == (StoredMember("m", None, "c", "/h", rebalance, 2, b"s", b"a"),)
+        assert group.members == (MemberRecord("m", None, "c", "/h", rebalance, 2, b"s", b"a"),)
         assert (group.generation, group.protocol, group.leader) == (3, "r", "m")
 
 
@@ -173,7 +173,7 @@ def test_tombstones_and_transactions() -> None:
         for at, (key, value) in enumerate(rows):
             commit = None
             if value is not None:
-                commit = encode_commit(Commit(offset=value, leader_epoch=None, metadata="", commit_ms=1))
+                commit = encode_commit(OffsetCommit(offset=value, leader_epoch=None, metadata="", commit_ms=1))
             records.append(Record(offset + at, 1, encode_commit_key(key), commit))
         if producer is None:
             return encode_batch(records, base_sequence=0)

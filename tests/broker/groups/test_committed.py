@@ -82,7 +82,7 @@ def test_offsets_go_with_their_topic() -> None:
         rig.topics.ids["t1"] = rig.topics.ids["t2"]
         rows = await fetched(rig, [{"name": "t1", "partition_indexes": [0]}])
         assert rows["t1", 0].committed_offset == -1  # made again: another topic of the same name
-        assert await rig.coordinator.forget_topic("t1", old) == 1
+        assert await rig.coordinator.delete_topic_offsets("t1", old) == 1
         assert list(await fetched(rig)) == [("t2", 0)]
         rig = rig.restart()
         assert list(await fetched(rig)) == [("t2", 0)]

@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from tierd.broker.groups.codec import Commit, CommitKey
-from tierd.broker.groups.expiry import OffsetsExpiry
+from tierd.broker.groups.codec import CommitKey, OffsetCommit
+from tierd.broker.groups.expiry import OffsetExpiration
 from tierd.wire.api import ApiKey
 from tierd.wire.errors import ErrorCode
 
@@ -17,8 +17,8 @@ DAY_MS = 86_400_000
 KEEP_MS = 7 * DAY_MS
 
 
-def expiry(rig: Rig) -> OffsetsExpiry:
-    return OffsetsExpiry(rig.coordinator, keep_ms=KEEP_MS, every_ms=600_000)
+def expiry(rig: Rig) -> OffsetExpiration:
+    return OffsetExpiration(rig.coordinator, keep_ms=KEEP_MS, every_ms=600_000)
 
 
 async def offsets_after(rig: Rig, by_ms: int) -> set[tuple[str, int]]:
@@ -165,7 +165,7 @@ def test_an_open_transaction_keeps_what_it_is_about_to_move() -> None:
         await error_of_commit(rig, commit(9, 5))
         shard = await rig.coordinator.shard("g")
         key = CommitKey("g", "t1", 0)
-        open_one = Commit(offset=6, leader_epoch=None, metadata="", commit_ms=rig.clock.now_ms())
+        open_one = OffsetCommit(offset=6, leader_epoch=None, metadata="", commit_ms=rig.clock.now_ms())
         shard.pending.put(1, [(key, open_one)])
         rig.clock.advance(KEEP_MS)
         await expiry(rig).step()
@@ -213,7 +213,7 @@ def test_looks_come_by_the_clock_until_it_is_stopped() -> None:
         rig.clock.advance(KEEP_MS)
         written = asyncio.Event()
         rig.log.on_append = written.set
-        looker = OffsetsExpiry(rig.coordinator, keep_ms=KEEP_MS, every_ms=1)
+        looker = OffsetExpiration(rig.coordinator, keep_ms=KEEP_MS, every_ms=1)
         task = asyncio.create_task(looker.run())
         async with asyncio.timeout(60):
             await written.wait()

@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import Uuid
-from tierd.broker.groups.export import OffsetsExport, Restored, restore
+from tierd.broker.groups.export import OffsetBackup, RestoreCounts, restore
 from tierd.remote.groups import GroupFile, GroupOffset, GroupOffsets, parse_groups
 from tierd.remote.view import Claim, ClaimState
 
@@ -35,7 +35,7 @@ def offsets(raw: bytes) -> dict[str, list[tuple[str, int, int]]]:
 def test_it_is_written_when_something_was_committed_and_the_bucket_is_ours() -> None:
     async def scenario() -> None:
         rig, tier = Rig(), Tier()
-        export = OffsetsExport(rig.coordinator, rig.log, tier, 60_000)
+        export = OffsetBackup(rig.coordinator, rig.log, tier, 60_000)
         await export.step()
         assert tier.kept == [], "nothing is there"
         await error_of_commit(rig, commit(9, 5))
@@ -60,7 +60,7 @@ def test_groups_that_nobody_has_asked_for_since_the_start_are_in_it() -> None:
         rig = Rig()
         await error_of_commit(rig, commit(9, 5))
         again, tier = rig.restart(), Tier()
-        await OffsetsExport(again.coordinator, again.log, tier, 60_000).step()
+        await OffsetBackup(again.coordinator, again.log, tier, 60_000).step()
         assert offsets(tier.kept[0]) == {"g": [("t1", 0, 5)]}
 
     run(scenario())
@@ -83,10 +83,10 @@ def test_what_comes_back_stays_within_the_logs_and_can_come_twice() -> None:
         rig = Rig()
         for _ in range(2):
             done = await restore(file, rig.coordinator, end_of)
-            assert done == Restored(groups=1, offsets=1002, clamped=1, dropped=2)
+            assert done == RestoreCounts(groups=1, offsets=1002, clamped=1, dropped=2)
         again = rig.restart()
         got = await fetched(again)
         assert [got["t1", 0].committed_offset, got["t1", 1].committed_offset] == [50, 20]
-        assert "gone" not in (await again.coordinator.shard("gone")).names()
+        assert "gone" not in (await again.coordinator.shard("gone")).group_ids()
 
     run(scenario())

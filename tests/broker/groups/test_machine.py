@@ -148,7 +148,7 @@ def test_sync_is_checked() -> None:
 
 def test_who_may_commit() -> None:
     cluster = Cluster()
-    commit = cluster.group.may_commit
+    commit = cluster.group.validate_commit
     assert commit("", None, -1, 0) is ErrorCode.NONE
     leader = cluster.joined(cluster.join()).member_id
     assert commit(leader, None, 1, 0) is ErrorCode.REBALANCE_IN_PROGRESS
@@ -159,18 +159,18 @@ def test_who_may_commit() -> None:
     assert commit("", None, -1, 0) is ErrorCode.UNKNOWN_MEMBER_ID
     cluster.join()
     assert commit(leader, None, 1, 0) is ErrorCode.NONE  # before it joins again it may save its place
-    cluster.did(cluster.group.die())
+    cluster.did(cluster.group.mark_dead())
     assert commit(leader, None, 1, 0) is ErrorCode.COORDINATOR_NOT_AVAILABLE
 
 
 def test_a_stored_group_comes_back() -> None:
     cluster = Cluster()
     members = cluster.settle(2)
-    stored = cluster.group.stored()
+    stored = cluster.group.to_record()
     again = Cluster()
     again.group.load(stored, 0)
     assert again.group.state is State.STABLE
-    assert again.group.stored() == stored
+    assert again.group.to_record() == stored
     assert again.beat(members[1]) is ErrorCode.NONE
     assert again.synced(again.sync(members[1])).assignment == members[1].encode()
     again.pass_time(SESSION)
@@ -180,7 +180,7 @@ def test_a_stored_group_comes_back() -> None:
 def test_what_was_not_stored_is_decided_again() -> None:
     cluster = Cluster()
     members = cluster.settle(2)
-    cluster.did(cluster.group.start_over(cluster.now))
+    cluster.did(cluster.group.force_rebalance(cluster.now))
     assert cluster.beat(members[0]) is ErrorCode.REBALANCE_IN_PROGRESS
 
 
@@ -188,7 +188,7 @@ def test_death_answers_everybody() -> None:
     cluster = Cluster()
     leader, _ = cluster.settle(2)
     ticket = cluster.join(leader)
-    cluster.did(cluster.group.die())
+    cluster.did(cluster.group.mark_dead())
     assert cluster.joined(ticket).error is ErrorCode.COORDINATOR_NOT_AVAILABLE
     assert cluster.joined(cluster.join()).error is ErrorCode.COORDINATOR_NOT_AVAILABLE
     assert cluster.beat(leader) is ErrorCode.COORDINATOR_NOT_AVAILABLE

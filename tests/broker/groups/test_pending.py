@@ -1,6 +1,6 @@
 """Offsets of open transactions: what a marker makes of them, read from the log."""
 
-from tierd.broker.groups.codec import Commit, CommitKey, encode_commit, encode_commit_key
+from tierd.broker.groups.codec import CommitKey, OffsetCommit, encode_commit, encode_commit_key
 from tierd.broker.groups.pending import PendingOffsets
 from tierd.broker.groups.replay import GroupReplay
 from tierd.storage.batch import ControlType, encode_batch, encode_control_batch
@@ -10,8 +10,8 @@ from tierd.storage.records import Record
 A, B = CommitKey("g", "t", 0), CommitKey("g", "t", 1)
 
 
-def commit(offset: int) -> Commit:
-    return Commit(offset=offset, leader_epoch=None, metadata="", commit_ms=1)
+def commit(offset: int) -> OffsetCommit:
+    return OffsetCommit(offset=offset, leader_epoch=None, metadata="", commit_ms=1)
 
 
 def stored(at: int, key: CommitKey, offset: int | None, producer: int = -1) -> bytes:

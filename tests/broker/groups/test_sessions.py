@@ -63,7 +63,7 @@ def test_silence_ends_a_session() -> None:
     cluster.pass_time(SESSION)
     assert cluster.group.state is State.EMPTY
     assert cluster.group.wake_ms is None
-    assert cluster.group.stored().members == ()
+    assert cluster.group.to_record().members == ()
 
 
 def test_a_member_that_waits_is_not_silent() -> None:

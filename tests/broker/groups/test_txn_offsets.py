@@ -7,7 +7,7 @@ import pytest
 from tierd.broker.groups.codec import CommitKey, encode_commit_key
 from tierd.broker.groups.model import GroupLimits
 from tierd.broker.groups.txn_store import TransactionalOffsets
-from tierd.storage.batch import ControlType, encode_control_batch, walk
+from tierd.storage.batch import ControlType, encode_control_batch, iter_batches
 from tierd.storage.records import iter_records
 from tierd.wire.api import ApiKey
 from tierd.wire.errors import ErrorCode
@@ -105,7 +105,7 @@ def test_what_is_written_is_a_transactional_batch_of_the_producer() -> None:
         rig = Rig(log, verifier=OneTransaction())
         await tried(rig, txn_commit(5, 8))
         raw = bytes(log.batches[(await rig.coordinator.shard("g")).index])
-        [(_, header)] = walk(raw)
+        [(_, header)] = iter_batches(raw)
         assert (header.transactional, header.control, header.producer_id, header.producer_epoch) == (True, False, 7, 0)
         assert header.base_sequence == 0
         [record] = iter_records(raw, header)
@@ -170,7 +170,7 @@ def test_offsets_of_open_transactions_go_with_their_topic() -> None:
     async def scenario() -> None:
         rig = Rig(verifier=OneTransaction())
         await tried(rig, txn_commit(5, 8))
-        assert await rig.coordinator.forget_topic("t1", rig.topics.ids["t1"]) == 1
+        assert await rig.coordinator.delete_topic_offsets("t1", rig.topics.ids["t1"]) == 1
         await end(rig, commit=True)
         for again in (rig, rig.restart()):
             assert await shown(again) == (-1, ErrorCode.NONE)

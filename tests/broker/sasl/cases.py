@@ -11,7 +11,7 @@ from typing import Any
 
 from broker.client import Client
 from broker.sasl.rig import AUTHENTICATE, HANDSHAKE, Scram
-from tierd.broker.sasl.scram import Mechanism, salted
+from tierd.broker.sasl.scram import Mechanism, salt_password
 
 RECORDING = Path(__file__).with_name("kafka-users.json")
 DESCRIBE, ALTER, METADATA, VERSIONS = 50, 51, 3, 18
@@ -20,7 +20,7 @@ Address = tuple[str, int]
 
 def _kept(user: str, mechanism: int = 1, iterations: int = 4096, password: str = "secret") -> dict[str, Any]:
     kind = Mechanism(mechanism) if mechanism in list(Mechanism) else Mechanism.SCRAM_SHA_256
-    raw = salted(kind, password, b"a salt of the test", max(iterations, 1))
+    raw = salt_password(kind, password, b"a salt of the test", max(iterations, 1))
     facts = {"name": user, "mechanism": mechanism, "iterations": iterations, "salt": b"a salt of the test"}
     return {**facts, "salted_password": raw}
 

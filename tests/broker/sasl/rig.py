@@ -17,7 +17,7 @@ from broker.client import Client
 from broker.running import Running, settings
 from kit.clock import FakeClock
 from tierd.broker.sasl.scram import Mechanism, new_credential
-from tierd.config.access import Access
+from tierd.config.access import AccessSettings
 from tierd.config.listeners import MECHANISMS, Listener, OAuth, Sasl
 from tierd.config.places import HostPort
 
@@ -63,18 +63,18 @@ def bearer(token: str, authzid: str = "") -> bytes:
 
 @contextmanager
 def asking(
-    root: Path, clock: FakeClock | None = None, *, access: Access | None = None, **sasl: Any
+    root: Path, clock: FakeClock | None = None, *, access: AccessSettings | None = None, **sasl: Any
 ) -> Iterator[tuple[Running, Issuer]]:
     """A broker with users; it listens with SASL_PLAINTEXT."""
     issuer = Issuer(root / "jwks.json")
     oauth = OAuth(jwks=issuer.file, issuer="https://issuer", audience="other, tierd")
     asked = {"mechanisms": frozenset(MECHANISMS), "failure_delay_ms": 1, "oauth": oauth, **sasl}
     listener = Listener(address=HostPort("127.0.0.1", 0), security_protocol="SASL_PLAINTEXT", sasl=Sasl(**asked))
-    config = settings(root).model_copy(update={"listener": listener, "access": access or Access()})
+    config = settings(root).model_copy(update={"listener": listener, "access": access or AccessSettings()})
     broker = Running(config, None, clock or FakeClock())
     broker.start()
     try:
-        users = broker.broker.parts.users
+        users = broker.broker.components.users
         made = {key: new_credential(key[1], PASSWORD, iterations) for key, iterations in USERS.items()}
         broker.run(users.change(made, ()))
         yield broker, issuer

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from tierd.broker.registry import Registry
-from tierd.broker.sasl.decoys import Decoys, CredentialProfile
+from tierd.broker.sasl.decoys import CredentialProfile, DecoyCredentials
 from tierd.broker.sasl.scram import Credential, Mechanism, new_credential
-from tierd.broker.sasl.users import Users, change
+from tierd.broker.sasl.users import CredentialStore, write_credentials
 
 SHA_256, SHA_512 = Mechanism
 KAFKAS = Credential(b"1k3x0q9zq8v7h2m4n5b6c7d8e9", 8192, b"s", b"k")  # as kafka-configs makes them
@@ -18,15 +18,15 @@ KAFKAS = Credential(b"1k3x0q9zq8v7h2m4n5b6c7d8e9", 8192, b"s", b"k")  # as kafka
 @pytest.fixture
 def registry(tmp_path: Path) -> Iterator[Registry]:
     opened = Registry.open(tmp_path / "registry.sqlite")
-    change(opened, {("alice", SHA_256): new_credential(SHA_256, "x"), ("bob", SHA_512): KAFKAS}, ())
+    write_credentials(opened, {("alice", SHA_256): new_credential(SHA_256, "x"), ("bob", SHA_512): KAFKAS}, ())
     yield opened
     opened.close()
 
 
 async def shown(registry: Registry, *names: str) -> list[tuple[Credential, bool]]:
-    users = Users(registry)
+    users = CredentialStore(registry)
     try:
-        return [await users.shown(name, SHA_512) for name in names]
+        return [await users.credential_or_decoy(name, SHA_512) for name in names]
     finally:
         await users.close()
 
@@ -44,12 +44,12 @@ def test_strangers_look_the_same_after_a_restart(registry: Registry) -> None:
 
 def test_passwords_of_strangers_take_as_long_as_those_of_users(registry: Registry) -> None:
     kept = {("alice", SHA_256): new_credential(SHA_256, "x"), ("bob", SHA_512): KAFKAS}
-    decoys = Decoys(kept, b"secret")
-    found = {(mechanism, one.iterations) for mechanism, one in map(decoys.first, map(str, range(100)))}
+    decoys = DecoyCredentials(kept, b"secret")
+    found = {(mechanism, one.iterations) for mechanism, one in map(decoys.for_plain, map(str, range(100)))}
     assert found == {(SHA_256, 4096), (SHA_512, 8192)}
 
 
 def test_without_users_there_are_strangers_all_the_same() -> None:
-    decoys = Decoys({}, b"secret")
-    assert CredentialProfile.of(SHA_512, decoys.of(SHA_512, "eve")) == CredentialProfile(SHA_512)
-    assert decoys.first("eve")[0] is SHA_256
+    decoys = DecoyCredentials({}, b"secret")
+    assert CredentialProfile.of(SHA_512, decoys.for_scram(SHA_512, "eve")) == CredentialProfile(SHA_512)
+    assert decoys.for_plain("eve")[0] is SHA_256

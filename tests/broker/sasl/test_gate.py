@@ -10,7 +10,7 @@ from broker.running import Running
 from broker.sasl.rig import PASSWORD, Pair, Scram, asking, authenticate, bearer, handshake, log_in
 from kit.clock import FakeClock
 from tierd.broker.sasl.scram import Mechanism
-from tierd.broker.server import UNKNOWN_MS
+from tierd.broker.server import AUTHENTICATION_TIMEOUT_MS
 
 METADATA, VERSIONS = 3, 18
 
@@ -275,7 +275,7 @@ def test_a_large_request_is_for_who_is_known(client: Client) -> None:
 
 def test_who_loses_the_last_password_is_closed(rig: Pair) -> None:
     broker, issuer = rig
-    users = broker.broker.parts.users
+    users = broker.broker.components.users
     kept = broker.run(users.credential("alice", Mechanism.SCRAM_SHA_256))
     assert kept is not None
     broker.run(users.change({("eve", mechanism): kept for mechanism in Mechanism}, ()))
@@ -332,7 +332,7 @@ def test_who_says_nothing_is_closed(tmp_path: Path) -> None:
         log_in(known, "PLAIN")
         silent.call(VERSIONS, 0)
         broker.call(broker.broker.server._sweep)
-        clock.advance(UNKNOWN_MS + 1)
+        clock.advance(AUTHENTICATION_TIMEOUT_MS + 1)
         broker.call(broker.broker.server._sweep)
         assert silent.closed()
         assert works(known)

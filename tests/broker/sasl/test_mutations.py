@@ -9,7 +9,7 @@ import pytest
 from broker.client import Client, request_frame
 from broker.sasl.rig import PASSWORD, Scram, asking, bearer, log_in
 from tierd.broker.sasl.exchange import AuthenticationFailed
-from tierd.broker.sasl.tokens import TokenExchange
+from tierd.broker.sasl.tokens import OAuthBearerExchange
 
 TRIES = 400
 _FIRST = Scram("alice", PASSWORD, "sha256").first()
@@ -69,7 +69,7 @@ def test_mutated_tokens_speak_for_nobody(tmp_path: Path) -> None:
         for _ in range(2_000):
             at = random.randrange(head, middle)  # the signature's last character has bits that mean nothing
             bad = good[:at] + bytes([good[at] ^ 1 << random.randrange(7)]) + good[at + 1 :]
-            exchange = TokenExchange(entrance.sasl.tokens)
+            exchange = OAuthBearerExchange(entrance.sasl.tokens)
             with suppress(AuthenticationFailed):  # It may be no message at all any more.
                 assert broker.run(exchange.step(bad)) == b'{"status":"invalid_token"}'
             assert exchange.user is None

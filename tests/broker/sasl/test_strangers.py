@@ -13,7 +13,7 @@ from broker.sasl.rig import PASSWORD, Pair, Scram, asking, authenticate, bearer,
 from kit.clock import FakeClock
 from kit.tiers import until
 from tierd.broker.sasl.scram import Mechanism, new_credential
-from tierd.broker.sasl.users import Users
+from tierd.broker.sasl.users import CredentialStore
 from tierd.broker.security import audit
 
 
@@ -39,9 +39,9 @@ def test_a_token_may_say_anything_of_how_it_is_signed(rig: Pair, client: Client,
 
 
 @pytest.fixture
-def eve(rig: Pair) -> Users:
+def eve(rig: Pair) -> CredentialStore:
     """The users, one of whom is about to go."""
-    users = rig[0].broker.parts.users
+    users = rig[0].broker.components.users
     kept = new_credential(Mechanism.SCRAM_SHA_256, PASSWORD)
     rig[0].run(users.change({("eve", Mechanism.SCRAM_SHA_256): kept}, ()))
     return users
@@ -50,7 +50,7 @@ def eve(rig: Pair) -> Users:
 EVE = [("eve", Mechanism.SCRAM_SHA_256)]
 
 
-def test_who_is_removed_half_way_through_scram_does_not_get_in(rig: Pair, client: Client, eve: Users) -> None:
+def test_who_is_removed_half_way_through_scram_does_not_get_in(rig: Pair, client: Client, eve: CredentialStore) -> None:
     handshake(client, "SCRAM-SHA-256")
     scram = Scram("eve", PASSWORD, "sha256")
     final = scram.final(authenticate(client, scram.first()).auth_bytes)
@@ -59,7 +59,9 @@ def test_who_is_removed_half_way_through_scram_does_not_get_in(rig: Pair, client
     assert client.closed()
 
 
-def test_who_is_removed_while_the_password_is_hashed_does_not_get_in(rig: Pair, client: Client, eve: Users) -> None:
+def test_who_is_removed_while_the_password_is_hashed_does_not_get_in(
+    rig: Pair, client: Client, eve: CredentialStore
+) -> None:
     handshake(client, "PLAIN")
     hashes = threading.Event()
     eve._hashing.submit(hashes.wait, 60)
@@ -71,7 +73,7 @@ def test_who_is_removed_while_the_password_is_hashed_does_not_get_in(rig: Pair, 
     assert client.closed()
 
 
-def test_who_is_removed_is_closed_though_the_remover_has_left(rig: Pair, client: Client, eve: Users) -> None:
+def test_who_is_removed_is_closed_though_the_remover_has_left(rig: Pair, client: Client, eve: CredentialStore) -> None:
     log_in(client, "SCRAM-SHA-256", "eve")
 
     async def begun() -> None:

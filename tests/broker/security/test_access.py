@@ -8,8 +8,8 @@ import pytest
 
 from broker.running import Running, running
 from kit import access
-from tierd.broker.apis import guards
-from tierd.config.access import Access
+from tierd.broker.apis import build_guards
+from tierd.config.access import AccessSettings
 from tierd.wire.api import API, ApiKey
 
 BESIDE = {ApiKey.PRODUCE, ApiKey.FETCH}
@@ -21,7 +21,7 @@ UNTRIED = OPEN | {"WRITE_TXN_MARKERS"}
 
 @pytest.fixture(scope="module")
 def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
-    held = Access(authorizer=True, allow_without_acl=True)
+    held = AccessSettings(authorizer=True, allow_without_acl=True)
     with running(tmp_path_factory.mktemp("access"), access=held, offsets_topic_partitions=1) as broker:
         yield broker
 
@@ -44,6 +44,6 @@ def test_all_cases_are_recorded() -> None:
 
 
 def test_every_api_is_guarded_and_tried(broker: Running) -> None:
-    kept = broker.call(lambda: guards(broker.broker.parts).keys())
+    kept = broker.call(lambda: build_guards(broker.broker.components).keys())
     assert {key.name for key in map(ApiKey, API.keys() - kept - BESIDE)} <= OPEN
     assert {key.name for key in map(ApiKey, API.keys() - {case.key for case in access.cases()})} <= UNTRIED

@@ -18,11 +18,11 @@ from kit.clock import FakeClock
 from tierd.base.errors import StartRefused
 from tierd.base.session import Session
 from tierd.broker.operations import Operation
-from tierd.broker.parts import Parts
-from tierd.broker.security.acls import Kind
-from tierd.broker.security.audit import Audit, AuditFile, Denied
-from tierd.broker.security.audited import audited
-from tierd.config.access import Access
+from tierd.broker.parts import BrokerComponents
+from tierd.broker.security.acls import ResourceType
+from tierd.broker.security.audit import AuditFileSink, Auditor, Denial
+from tierd.broker.security.audited import with_auditing
+from tierd.config.access import AccessSettings
 from tierd.wire.api import ApiKey
 from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader
@@ -34,7 +34,7 @@ def lines(path: Path) -> list[dict[str, Any]]:
 
 def test_acts_are_told_with_who_and_outcome(tmp_path: Path) -> None:
     path = tmp_path / "audit.log"
-    with running(tmp_path, access=Access(audit_file=path)) as broker, Client(broker.address) as client:
+    with running(tmp_path, access=AccessSettings(audit_file=path)) as broker, Client(broker.address) as client:
         act_everything(client)
     told = lines(path)
     assert [(line["event"], line["outcome"]) for line in told] == [
@@ -93,7 +93,7 @@ def act_everything(client: Client) -> None:
 
 def test_who_may_not_is_told_of_at_each_doubling(tmp_path: Path) -> None:
     path = tmp_path / "audit.log"
-    held = Access(audit_file=path, authorizer=True)
+    held = AccessSettings(audit_file=path, authorizer=True)
     with running(tmp_path, access=held) as broker, Client(broker.address) as client:
         for _ in range(5):
             assert client.produce("t", batch(1)).error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED
@@ -109,7 +109,7 @@ def test_who_may_not_is_told_of_at_each_doubling(tmp_path: Path) -> None:
 
 def test_a_renamed_file_is_begun_anew_and_a_lost_one_too(tmp_path: Path) -> None:
     path = tmp_path / "audit.log"
-    sink = AuditFile(path)
+    sink = AuditFileSink(path)
     sink.write("1")
     path.rename(tmp_path / "audit.log.1")
     sink.write("2")
@@ -122,7 +122,7 @@ def test_a_renamed_file_is_begun_anew_and_a_lost_one_too(tmp_path: Path) -> None
 def test_a_file_that_cannot_be_written_stops_no_act(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     folder = tmp_path / "audit"
     folder.mkdir()
-    sink = AuditFile(folder / "audit.log")
+    sink = AuditFileSink(folder / "audit.log")
     (folder / "audit.log").unlink()
     folder.rmdir()
     with caplog.at_level(logging.ERROR):
@@ -137,33 +137,35 @@ def test_a_file_that_cannot_be_written_stops_no_act(tmp_path: Path, caplog: pyte
 
 
 def test_a_start_without_its_audit_file_is_refused(broker: Running, tmp_path: Path) -> None:
-    wanted = settings(tmp_path, access=Access(audit_file=tmp_path / "nowhere" / "audit.log"))
+    wanted = settings(tmp_path, access=AccessSettings(audit_file=tmp_path / "nowhere" / "audit.log"))
     with pytest.raises(StartRefused, match=r"tierd\.audit\.file"):
         broker.call(
-            lambda: Parts(wanted, broker.registry, broker.partitions, None, broker.clock, worker=None, looker=None)
+            lambda: BrokerComponents(
+                wanted, broker.registry, broker.partitions, None, broker.clock, worker=None, looker=None
+            )
         )
 
 
 def test_whoever_asks_for_very_much_fills_no_disk(tmp_path: Path) -> None:
     path = tmp_path / "audit.log"
     clock = FakeClock()
-    audit = Audit([AuditFile(path)], clock)
+    audit = Auditor([AuditFileSink(path)], clock)
     header = RequestHeader(int(ApiKey.METADATA), 9, 1, "x", Session(host="127.0.0.1"))
     for minute in range(2):
         for number in range(2000):
-            audit.denied(Denied(header, Operation.DESCRIBE, Kind.TOPIC, f"{minute}-{number}", None))
+            audit.denied(Denial(header, Operation.DESCRIBE, ResourceType.TOPIC, f"{minute}-{number}", None))
         clock.advance(60_000)
     told = lines(path)
     assert len(told) == 1200
     assert [line["left_out"] for line in told if "left_out" in line] == [1400]
-    audit.act(header, "create topic", {"topic": "t"}, 0, None)
+    audit.admin_request(header, "create topic", {"topic": "t"}, 0, None)
     assert lines(path)[-1]["left_out"] == 1400
     asyncio.run(audit.close())
 
 
 def test_whoever_tries_very_much_in_vain_fills_no_disk(tmp_path: Path) -> None:
     path = tmp_path / "audit.log"
-    with running(tmp_path, access=Access(audit_file=path)) as broker, Client(broker.address) as client:
+    with running(tmp_path, access=AccessSettings(audit_file=path)) as broker, Client(broker.address) as client:
         groups = ["x" * 1200 + str(number) for number in range(2000)]
         client.call(ApiKey.DELETE_GROUPS, 2, groups_names=groups)
         client.create("t")
@@ -178,13 +180,13 @@ def test_who_leaves_before_the_answer_is_told_of(broker: Running, tmp_path: Path
     header = RequestHeader(int(ApiKey.DELETE_TOPICS), 6, 1, "x", Session(host="127.0.0.1"))
 
     async def scenario() -> None:
-        audit, durable = Audit([AuditFile(path)], FakeClock()), asyncio.Event()
+        audit, durable = Auditor([AuditFileSink(path)], FakeClock()), asyncio.Event()
 
         async def delete(header: RequestHeader, request: object) -> dict[str, object]:
             await durable.wait()
             return {"responses": [{"name": "t", "error_code": 0, "error_message": None}]}
 
-        table = audited({ApiKey.DELETE_TOPICS: delete, ApiKey.METADATA: delete}, audit, broker.partitions)
+        table = with_auditing({ApiKey.DELETE_TOPICS: delete, ApiKey.METADATA: delete}, audit, broker.partitions)
         waits = asyncio.ensure_future(table[ApiKey.DELETE_TOPICS](header, None))
         await asyncio.sleep(0)
         waits.cancel()  # as a connection does when its client is gone
@@ -199,7 +201,7 @@ def test_who_leaves_before_the_answer_is_told_of(broker: Running, tmp_path: Path
 def test_a_full_disk_ends_neither_a_line_nor_the_daemon(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     path = tmp_path / "audit.log"
     path.symlink_to("/dev/full")
-    sink = AuditFile(path)
+    sink = AuditFileSink(path)
     sink.write("lost")
     path.unlink()
     sink.write("kept")
@@ -218,7 +220,7 @@ def test_a_certificate_that_is_refused_is_told_of_and_a_scan_is_not(tmp_path: Pa
 
     async def scenario() -> None:
         async with serving(echo, tls) as (served, _, port):
-            served.audit = Audit([AuditFile(path)], FakeClock())
+            served.audit = Auditor([AuditFileSink(path)], FakeClock())
             with pytest.raises((ssl.SSLError, ConnectionError, asyncio.IncompleteReadError)):  # noqa: PT012
                 async with secured(port, authority.client(None)) as (reader, writer):
                     writer.write(framed(b"x"))
@@ -237,10 +239,10 @@ def test_a_certificate_that_is_refused_is_told_of_and_a_scan_is_not(tmp_path: Pa
 
 def test_no_text_of_a_client_breaks_a_line(tmp_path: Path) -> None:
     path = tmp_path / "audit.log"
-    audit = Audit([AuditFile(path)], FakeClock())
+    audit = Auditor([AuditFileSink(path)], FakeClock())
     nasty = 'x"\n\x00\u2028\ud800'
     header = RequestHeader(int(ApiKey.PRODUCE), 9, 1, nasty, Session(host="127.0.0.1"))
-    audit.denied(Denied(header, Operation.WRITE, Kind.TOPIC, nasty, None))
+    audit.denied(Denial(header, Operation.WRITE, ResourceType.TOPIC, nasty, None))
     audit.authentication_failed(header.session, nasty, "no such user", 1)
     told = lines(path)
     assert [line["event"] for line in told] == ["denied", "authentication"]

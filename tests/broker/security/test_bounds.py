@@ -11,10 +11,10 @@ from tierd.base.session import Principal, Session
 from tierd.broker.operations import Operation
 from tierd.broker.registry import Registry
 from tierd.broker.security import asking, authorizer, quotas
-from tierd.broker.security.acls import Acl, Kind, Pattern, Permission
+from tierd.broker.security.acls import AclBinding, PatternType, PermissionType, ResourceType
 from tierd.broker.security.authorizer import Authorizer, TooManyAcls
-from tierd.broker.security.quota_entities import Key
-from tierd.broker.security.quotas import Quotas, TooManyQuotas
+from tierd.broker.security.quota_entities import QuotaType
+from tierd.broker.security.quotas import ClientQuotaManager, TooManyQuotas
 
 
 @pytest.fixture
@@ -31,14 +31,14 @@ def session(number: int) -> Session:
 def test_uses_of_quotas(registry: Registry, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
         monkeypatch.setattr(quotas, "_MAX_CLIENTS", 10)
-        held = Quotas(registry, FakeClock(), windows=11, window_s=1)
+        held = ClientQuotaManager(registry, FakeClock(), windows=11, window_s=1)
         limits = dict.fromkeys(("producer_byte_rate", "controller_mutation_rate"), 100.0)
         await held.change([((("user", None),), limits)])
         for number in range(1000):
-            assert held.used(Key.PRODUCED, 900, session(number), f"c{number}") == 0
-            assert held.take(1, session(number), None, strict=True)
+            assert held.record(QuotaType.PRODUCED, 900, session(number), f"c{number}") == 0
+            assert held.record_mutations(1, session(number), None, strict=True)
         assert max(len(held._rates), len(held._buckets), len(held._resolved)) <= 10
-        assert held.used(Key.PRODUCED, 900, session(999), "another client of the same user") > 0
+        assert held.record(QuotaType.PRODUCED, 900, session(999), "another client of the same user") > 0
 
     run(scenario())
 
@@ -49,20 +49,20 @@ def test_rights(registry: Registry, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(asking, "_MAX_DECISIONS", 10)
         held = Authorizer(registry, super_users=(), allow_without=True)
         for number in range(100):
-            rights = held.rights(session(number))
+            rights = held.permissions(session(number))
             for topic in range(100):
                 assert rights.may_read(f"t{topic}")
                 assert rights.may_write(f"t{topic}")
             assert max(len(rights._decisions), len(rights.read), len(rights.write)) <= 10
         assert len(held._by_session) <= len(held._by_session_id) <= 10
-        assert held.rights(session(5)) is held.rights(session(5)), "equal sessions share what is known"
+        assert held.permissions(session(5)) is held.permissions(session(5)), "equal sessions share what is known"
 
     run(scenario())
 
 
 def test_names_that_no_topic_has_are_not_kept(registry: Registry) -> None:
     held = Authorizer(registry, super_users=(), allow_without=True)
-    rights = held.rights(session(1))
+    rights = held.permissions(session(1))
     for length in (249, 250, 1 << 20):
         assert rights.may_read("r" * length)
         assert rights.may_write("w" * length)
@@ -72,18 +72,26 @@ def test_names_that_no_topic_has_are_not_kept(registry: Registry) -> None:
 
 def test_rules_and_limits(registry: Registry, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
-        monkeypatch.setattr(authorizer, "MOST_ACLS", 3)
-        monkeypatch.setattr(quotas, "MOST_ENTITIES", 3)
+        monkeypatch.setattr(authorizer, "MAX_ACLS", 3)
+        monkeypatch.setattr(quotas, "MAX_ENTITIES", 3)
         held = Authorizer(registry, super_users=(), allow_without=True)
         acls = [
-            Acl(Kind.TOPIC, Pattern.LITERAL, f"t{number}", "User:x", "*", Operation.READ, Permission.ALLOW)
+            AclBinding(
+                ResourceType.TOPIC,
+                PatternType.LITERAL,
+                f"t{number}",
+                "User:x",
+                "*",
+                Operation.READ,
+                PermissionType.ALLOW,
+            )
             for number in range(4)
         ]
         await held.add(acls[:3])
         with pytest.raises(TooManyAcls):
             await held.add(acls)
         await held.add(acls[:3])
-        limits = Quotas(registry, FakeClock(), windows=11, window_s=1)
+        limits = ClientQuotaManager(registry, FakeClock(), windows=11, window_s=1)
         entities = [((("user", f"u{number}"),), {"producer_byte_rate": 1.0}) for number in range(4)]
         await limits.change(entities[:3])
         with pytest.raises(TooManyQuotas):

@@ -6,16 +6,26 @@ from typing import Any
 from broker.client import Client, batch
 from broker.running import Running, running
 from tierd.broker.operations import Operation
-from tierd.broker.security.acls import CLUSTER_NAME, Acl, AclFilter, Kind, Pattern, Permission
-from tierd.config.access import Access
+from tierd.broker.security.acls import CLUSTER_NAME, AclBinding, AclFilter, PatternType, PermissionType, ResourceType
+from tierd.config.access import AccessSettings
 from tierd.wire.errors import ErrorCode
 
-DENIED = Acl(Kind.TOPIC, Pattern.LITERAL, "t", "User:ANONYMOUS", "*", Operation.READ, Permission.DENY)
-BROKERS = Acl(Kind.CLUSTER, Pattern.LITERAL, CLUSTER_NAME, "User:b", "*", Operation.CLUSTER_ACTION, Permission.ALLOW)
+DENIED = AclBinding(
+    ResourceType.TOPIC, PatternType.LITERAL, "t", "User:ANONYMOUS", "*", Operation.READ, PermissionType.DENY
+)
+BROKERS = AclBinding(
+    ResourceType.CLUSTER,
+    PatternType.LITERAL,
+    CLUSTER_NAME,
+    "User:b",
+    "*",
+    Operation.CLUSTER_ACTION,
+    PermissionType.ALLOW,
+)
 
 
 def held(tmp_path: Path, **settings: Any) -> Any:
-    return running(tmp_path, access=Access(authorizer=True, allow_without_acl=True), **settings)
+    return running(tmp_path, access=AccessSettings(authorizer=True, allow_without_acl=True), **settings)
 
 
 def fetched(client: Client, session: int = 0, epoch: int = 0, *, replica: int = -1) -> Any:
@@ -41,7 +51,7 @@ def test_who_says_it_is_a_broker_takes_no_session_of_others(tmp_path: Path) -> N
     with held(tmp_path, fetch_session_slots=1) as broker, Client(broker.address) as one, Client(broker.address) as two:
         one.create("t")
         one.produce("t", batch(1))
-        broker.run(broker.broker.parts.authorizer.add([BROKERS]))
+        broker.run(broker.broker.components.authorizer.add([BROKERS]))
         session = fetched(one).session_id
         assert session
         taken = fetched(two, replica=7)
@@ -59,10 +69,10 @@ def test_the_short_way_asks_for_rights_and_for_the_topic_each_time(tmp_path: Pat
         assert code(fetched(client, session, 1)) == 0
         assert code(fetched(client, session, 2)) == 0
 
-        broker.run(broker.broker.parts.authorizer.add([DENIED]))
+        broker.run(broker.broker.components.authorizer.add([DENIED]))
         assert code(fetched(client, session, 3)) == ErrorCode.TOPIC_AUTHORIZATION_FAILED
         assert other.fetch("t", 0).error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED
-        broker.run(broker.broker.parts.authorizer.remove([AclFilter(kind=Kind.TOPIC)]))
+        broker.run(broker.broker.components.authorizer.remove([AclFilter(kind=ResourceType.TOPIC)]))
         assert code(fetched(client, session, 4)) == 0
 
         recreated(broker)

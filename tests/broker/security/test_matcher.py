@@ -3,8 +3,8 @@
 import pytest
 
 from tierd.broker.operations import Operation
-from tierd.broker.security.acls import Acl, Kind, Pattern, Permission
-from tierd.broker.security.matcher import Asked, Rules, spellings
+from tierd.broker.security.acls import AclBinding, PatternType, PermissionType, ResourceType
+from tierd.broker.security.matcher import AccessRequest, AclIndex, address_forms
 
 
 @pytest.mark.parametrize(
@@ -18,20 +18,26 @@ from tierd.broker.security.matcher import Asked, Rules, spellings
     ],
 )
 def test_an_address_is_found_however_it_is_written(host: str, written: set[str]) -> None:
-    assert spellings(host) == written
+    assert address_forms(host) == written
     for one in written:
-        acl = Acl(Kind.TOPIC, Pattern.LITERAL, "t", "User:x", one, Operation.READ, Permission.ALLOW)
-        verdict = Rules([acl], allow_without=False).decide(Asked("User:x", host, Operation.READ, Kind.TOPIC, "t"))
-        assert (verdict.allowed, verdict.by) == (True, acl)
+        acl = AclBinding(
+            ResourceType.TOPIC, PatternType.LITERAL, "t", "User:x", one, Operation.READ, PermissionType.ALLOW
+        )
+        verdict = AclIndex([acl], allow_without=False).decide(
+            AccessRequest("User:x", host, Operation.READ, ResourceType.TOPIC, "t")
+        )
+        assert (verdict.allowed, verdict.acl) == (True, acl)
 
 
 def test_the_rule_that_decides_is_told() -> None:
-    allow = Acl(Kind.TOPIC, Pattern.LITERAL, "*", "User:*", "*", Operation.ALL, Permission.ALLOW)
-    deny = Acl(Kind.TOPIC, Pattern.PREFIXED, "se", "User:x", "*", Operation.READ, Permission.DENY)
-    rules = Rules([allow, deny], allow_without=True)
+    allow = AclBinding(ResourceType.TOPIC, PatternType.LITERAL, "*", "User:*", "*", Operation.ALL, PermissionType.ALLOW)
+    deny = AclBinding(
+        ResourceType.TOPIC, PatternType.PREFIXED, "se", "User:x", "*", Operation.READ, PermissionType.DENY
+    )
+    rules = AclIndex([allow, deny], allow_without=True)
 
-    def by(topic: str, operation: Operation) -> Acl | None:
-        return rules.decide(Asked("User:x", "h", operation, Kind.TOPIC, topic)).by
+    def by(topic: str, operation: Operation) -> AclBinding | None:
+        return rules.decide(AccessRequest("User:x", "h", operation, ResourceType.TOPIC, topic)).acl
 
     assert by("secret", Operation.READ) is deny
     assert by("secret", Operation.WRITE) is by("open", Operation.READ) is allow

@@ -3,14 +3,14 @@
 import pytest
 
 from tierd.broker.security.quota_entities import (
+    ClientQuota,
     Entity,
-    Key,
-    Limit,
-    entity_of,
-    entity_problem,
-    limit_of,
-    text_of,
-    value_problem,
+    QuotaType,
+    decode_entity,
+    encode_entity,
+    resolve_quota,
+    validate_entity,
+    validate_value,
 )
 
 PAIR: Entity = (("client-id", "app"), ("user", "alice"))
@@ -27,30 +27,30 @@ ORDER: list[tuple[Entity, tuple[str | None, str | None]]] = [
 
 
 def test_the_most_special_limit_counts() -> None:
-    limits = {entity: {Key.PRODUCED.value: float(number)} for number, (entity, _) in enumerate(ORDER)}
+    limits = {entity: {QuotaType.PRODUCED.value: float(number)} for number, (entity, _) in enumerate(ORDER)}
     for number, (entity, whose) in enumerate(ORDER):
-        assert limit_of(limits, Key.PRODUCED, "alice", "app") == Limit(float(number), whose)
-        assert limit_of(limits, Key.FETCHED, "alice", "app") is None
+        assert resolve_quota(limits, QuotaType.PRODUCED, "alice", "app") == ClientQuota(float(number), whose)
+        assert resolve_quota(limits, QuotaType.FETCHED, "alice", "app") is None
         del limits[entity]
-    assert limit_of(limits, Key.PRODUCED, "alice", "app") is None
+    assert resolve_quota(limits, QuotaType.PRODUCED, "alice", "app") is None
 
 
 def test_a_limit_of_another_kind_does_not_hide_one() -> None:
-    limits = {PAIR: {Key.FETCHED.value: 1.0}, ORDER[-1][0]: {Key.PRODUCED.value: 2.0}}
-    assert limit_of(limits, Key.PRODUCED, "alice", "app") == Limit(2.0, (None, "app"))
+    limits = {PAIR: {QuotaType.FETCHED.value: 1.0}, ORDER[-1][0]: {QuotaType.PRODUCED.value: 2.0}}
+    assert resolve_quota(limits, QuotaType.PRODUCED, "alice", "app") == ClientQuota(2.0, (None, "app"))
 
 
 @pytest.mark.parametrize("entity", [entity for entity, _ in ORDER])
 def test_an_entity_survives_as_text(entity: Entity) -> None:
-    assert entity_of(text_of(entity)) == entity
-    assert entity_problem(entity) is None
+    assert decode_entity(encode_entity(entity)) == entity
+    assert validate_entity(entity) is None
 
 
 @pytest.mark.parametrize(
     "entity", [(), (("group", "x"),), (("user", ""),), (("user", "a"), ("user", "b")), (("ip", "127.0.0.1"),)]
 )
 def test_what_has_no_limits(entity: Entity) -> None:
-    assert entity_problem(entity) is not None
+    assert validate_entity(entity) is not None
 
 
 @pytest.mark.parametrize(
@@ -68,4 +68,4 @@ def test_what_has_no_limits(entity: Entity) -> None:
     ],
 )
 def test_values(key: str, value: float, good: bool) -> None:
-    assert (value_problem(key, value) is None) is good
+    assert (validate_value(key, value) is None) is good

@@ -9,12 +9,12 @@ import pytest
 
 from broker.client import Client, batch
 from broker.running import Running, running
-from tierd.config.access import Access
+from tierd.config.access import AccessSettings
 from tierd.wire.api import ApiKey
 from tierd.wire.errors import ErrorCode
 
 USER, CLIENT = ("user", "ANONYMOUS"), ("client-id", "test")
-SHORT = Access(quota_windows=2)
+SHORT = AccessSettings(quota_windows=2)
 """Of one second beside the running one."""
 
 

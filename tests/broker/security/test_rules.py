@@ -10,35 +10,35 @@ from broker.client import Client, batch
 from broker.running import Running, running
 from tierd.base.session import Principal
 from tierd.broker.operations import CLUSTER_OPERATIONS, TOPIC_OPERATIONS, Operation
-from tierd.broker.security.acls import Acl, Kind, Pattern, Permission
+from tierd.broker.security.acls import AclBinding, PatternType, PermissionType, ResourceType
 from tierd.broker.security.authorizer import Authorizer
-from tierd.config.access import Access
+from tierd.config.access import AccessSettings
 from tierd.storage.header import TRANSACTIONAL
 from tierd.wire.api import ApiKey
 from tierd.wire.errors import ErrorCode
 
 ANYBODY, HOST = "User:ANONYMOUS", "127.0.0.1"
 MASTER = "127.0.0.2"
-HELD = Access(authorizer=True)
-ALLOW, DENY = Permission.ALLOW, Permission.DENY
+HELD = AccessSettings(authorizer=True)
+ALLOW, DENY = PermissionType.ALLOW, PermissionType.DENY
 
 
 def rule(
-    kind: Kind,
+    kind: ResourceType,
     name: str,
     operation: Operation = Operation.ALL,
-    permission: Permission = ALLOW,
+    permission: PermissionType = ALLOW,
     *,
-    pattern: Pattern = Pattern.LITERAL,
+    pattern: PatternType = PatternType.LITERAL,
     principal: str = ANYBODY,
     host: str = "*",
-) -> Acl:
-    return Acl(kind, pattern, name, principal, host, operation, permission)
+) -> AclBinding:
+    return AclBinding(kind, pattern, name, principal, host, operation, permission)
 
 
 MASTERS = [
     rule(kind, name, host=MASTER)
-    for kind, name in ((Kind.CLUSTER, "kafka-cluster"), (Kind.TOPIC, "*"), (Kind.GROUP, "*"))
+    for kind, name in ((ResourceType.CLUSTER, "kafka-cluster"), (ResourceType.TOPIC, "*"), (ResourceType.GROUP, "*"))
 ]
 
 
@@ -51,16 +51,16 @@ def broker(tmp_path: Path) -> Iterator[Running]:
 
 
 def authorizer(broker: Running) -> Authorizer:
-    found = broker.broker.parts.authorizer
+    found = broker.broker.components.authorizer
     assert found is not None
     return found
 
 
-def give(broker: Running, *acls: Acl) -> None:
+def give(broker: Running, *acls: AclBinding) -> None:
     broker.run(authorizer(broker).add(acls))
 
 
-def created(client: Client, *acls: Acl) -> list[ErrorCode]:
+def created(client: Client, *acls: AclBinding) -> list[ErrorCode]:
     rows = [
         {
             "resource_type": acl.kind,
@@ -78,22 +78,22 @@ def created(client: Client, *acls: Acl) -> list[ErrorCode]:
 
 def _filter(**fields: Any) -> dict[str, Any]:
     open_ = {
-        "resource_type_filter": Kind.ANY,
+        "resource_type_filter": ResourceType.ANY,
         "resource_name_filter": None,
-        "pattern_type_filter": Pattern.ANY,
+        "pattern_type_filter": PatternType.ANY,
         "principal_filter": None,
         "host_filter": None,
         "operation": Operation.ANY,
-        "permission_type": Permission.ANY,
+        "permission_type": PermissionType.ANY,
     }
     return {**open_, **fields}
 
 
-def found(client: Client, **fields: Any) -> set[Acl]:
+def found(client: Client, **fields: Any) -> set[AclBinding]:
     answer = client.call(ApiKey.DESCRIBE_ACLS, 3, **_filter(**fields))
     assert answer.error_code == ErrorCode.NONE
     return {
-        Acl.of_row(
+        AclBinding.from_row(
             (
                 row.resource_type,
                 row.pattern_type,
@@ -109,10 +109,12 @@ def found(client: Client, **fields: Any) -> set[Acl]:
     }
 
 
-A = rule(Kind.TOPIC, "a", Operation.READ)
-AB = rule(Kind.TOPIC, "a", Operation.WRITE, DENY, pattern=Pattern.PREFIXED, principal="User:bob", host="10.0.0.1")
-STAR = rule(Kind.TOPIC, "*", Operation.DESCRIBE, principal="User:*")
-GROUP = rule(Kind.GROUP, "a", Operation.READ)
+A = rule(ResourceType.TOPIC, "a", Operation.READ)
+AB = rule(
+    ResourceType.TOPIC, "a", Operation.WRITE, DENY, pattern=PatternType.PREFIXED, principal="User:bob", host="10.0.0.1"
+)
+STAR = rule(ResourceType.TOPIC, "*", Operation.DESCRIBE, principal="User:*")
+GROUP = rule(ResourceType.GROUP, "a", Operation.READ)
 FOUR = (A, AB, STAR, GROUP)
 
 
@@ -120,10 +122,10 @@ FOUR = (A, AB, STAR, GROUP)
     ("fields", "wanted"),
     [
         ({}, {A, AB, STAR, GROUP}),
-        ({"resource_type_filter": Kind.GROUP}, {GROUP}),
+        ({"resource_type_filter": ResourceType.GROUP}, {GROUP}),
         ({"resource_name_filter": "a"}, {A, AB, GROUP}),
-        ({"resource_name_filter": "a", "pattern_type_filter": Pattern.LITERAL}, {A, GROUP}),
-        ({"resource_name_filter": "ab", "pattern_type_filter": Pattern.MATCH}, {AB, STAR}),
+        ({"resource_name_filter": "a", "pattern_type_filter": PatternType.LITERAL}, {A, GROUP}),
+        ({"resource_name_filter": "ab", "pattern_type_filter": PatternType.MATCH}, {AB, STAR}),
         ({"resource_name_filter": "ab"}, set()),
         ({"principal_filter": "User:bob"}, {AB}),
         ({"host_filter": "10.0.0.1"}, {AB}),
@@ -131,7 +133,7 @@ FOUR = (A, AB, STAR, GROUP)
         ({"permission_type": DENY}, {AB}),
     ],
 )
-def test_rules_are_found_by_all_their_parts(broker: Running, fields: dict[str, Any], wanted: set[Acl]) -> None:
+def test_rules_are_found_by_all_their_parts(broker: Running, fields: dict[str, Any], wanted: set[AclBinding]) -> None:
     with Client(broker.address, MASTER) as client:
         assert created(client, *FOUR, A) == [ErrorCode.NONE] * 5
         assert found(client, **fields) - set(MASTERS) == wanted
@@ -154,16 +156,16 @@ def test_rules_live_through_a_restart_and_not_through_their_end(tmp_path: Path) 
 @pytest.mark.parametrize(
     "wrong",
     [
-        rule(Kind.ANY, "x"),
-        rule(Kind.TOPIC, ""),
-        rule(Kind.CLUSTER, "another"),
-        rule(Kind.TOPIC, "x", Operation.ANY),
-        rule(Kind.TOPIC, "x", permission=Permission.ANY),
-        rule(Kind.TOPIC, "x", pattern=Pattern.MATCH),
-        rule(Kind.TOPIC, "x", principal="bob"),
+        rule(ResourceType.ANY, "x"),
+        rule(ResourceType.TOPIC, ""),
+        rule(ResourceType.CLUSTER, "another"),
+        rule(ResourceType.TOPIC, "x", Operation.ANY),
+        rule(ResourceType.TOPIC, "x", permission=PermissionType.ANY),
+        rule(ResourceType.TOPIC, "x", pattern=PatternType.MATCH),
+        rule(ResourceType.TOPIC, "x", principal="bob"),
     ],
 )
-def test_what_is_no_rule_is_refused_and_the_others_are_made(broker: Running, wrong: Acl) -> None:
+def test_what_is_no_rule_is_refused_and_the_others_are_made(broker: Running, wrong: AclBinding) -> None:
     with Client(broker.address, MASTER) as client:
         assert created(client, A, wrong) == [ErrorCode.NONE, ErrorCode.INVALID_REQUEST]
         assert found(client) == {*MASTERS, A}
@@ -185,11 +187,15 @@ def test_without_an_authorizer_there_are_no_rules(tmp_path: Path) -> None:
 def test_a_right_that_goes_is_missed_by_the_next_request(broker: Running) -> None:
     with Client(broker.address, MASTER) as master, Client(broker.address) as client:
         master.create("t")
-        give(broker, rule(Kind.TOPIC, "t", Operation.WRITE, host=HOST), rule(Kind.TOPIC, "t", Operation.READ))
+        give(
+            broker,
+            rule(ResourceType.TOPIC, "t", Operation.WRITE, host=HOST),
+            rule(ResourceType.TOPIC, "t", Operation.READ),
+        )
         for _ in range(3):
             assert client.produce("t", batch(1)).error_code == ErrorCode.NONE
             assert client.fetch("t", 0).error_code == ErrorCode.NONE
-        created(master, rule(Kind.TOPIC, "t", Operation.ALL, DENY, host=HOST))
+        created(master, rule(ResourceType.TOPIC, "t", Operation.ALL, DENY, host=HOST))
         assert client.produce("t", batch(1)).error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED
         assert client.fetch("t", 0).error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED
         assert master.fetch("t", 0).error_code == ErrorCode.NONE
@@ -202,7 +208,7 @@ def test_one_denied_topic_does_not_keep_the_others(broker: Running) -> None:
     with Client(broker.address, MASTER) as master, Client(broker.address) as client:
         master.create("mine")
         master.create("theirs")
-        give(broker, rule(Kind.TOPIC, "mi", pattern=Pattern.PREFIXED))
+        give(broker, rule(ResourceType.TOPIC, "mi", pattern=PatternType.PREFIXED))
         data = [{"name": name, "partition_data": [{"index": 0, "records": batch(1)}]} for name in ("theirs", "mine")]
         answer = client.call(ApiKey.PRODUCE, 9, transactional_id=None, acks=-1, timeout=5000, topic_data=data)
         codes = {topic.name: topic.partition_responses[0].error_code for topic in answer.responses}
@@ -218,7 +224,7 @@ def test_one_denied_topic_does_not_keep_the_others(broker: Running) -> None:
 def test_who_may_not_use_a_transactional_id_adds_no_partition_to_it(broker: Running) -> None:
     with Client(broker.address, MASTER) as master, Client(broker.address) as client:
         master.create("t")
-        give(broker, rule(Kind.TOPIC, "t"))
+        give(broker, rule(ResourceType.TOPIC, "t"))
         fields = {"attributes": TRANSACTIONAL, "producer_id": 5, "producer_epoch": 0, "base_sequence": 0}
         records = batch(1, **fields)
         row = client.produce("t", records, version=12, transactional_id="tx")
@@ -261,7 +267,7 @@ def test_a_fetch_session_outlives_no_right(broker: Running, version: int) -> Non
         for name in ("t", "u"):
             master.create(name)
             master.produce(name, batch(1))
-        give(broker, rule(Kind.TOPIC, "t", Operation.READ))
+        give(broker, rule(ResourceType.TOPIC, "t", Operation.READ))
         ids = {row.name: row.topic_id for row in master.call(ApiKey.METADATA, 12, topics=None).topics}
         want = {"partition": 0, "fetch_offset": 0, "partition_max_bytes": 1000, "current_leader_epoch": -1}
         topics = [{"topic": name, "topic_id": ids[name], "partitions": [want]} for name in ("t", "u")]
@@ -272,9 +278,9 @@ def test_a_fetch_session_outlives_no_right(broker: Running, version: int) -> Non
         seen = []
         for epoch in range(1, 5):
             if epoch == 2:
-                give(broker, rule(Kind.TOPIC, "u", Operation.READ))
+                give(broker, rule(ResourceType.TOPIC, "u", Operation.READ))
             if epoch == 3:
-                give(broker, rule(Kind.TOPIC, "*", Operation.READ, DENY))
+                give(broker, rule(ResourceType.TOPIC, "*", Operation.READ, DENY))
             asked = {"session_id": first.session_id, "session_epoch": epoch, "topics": ()}
             seen.append(codes(client.call(ApiKey.FETCH, version, **asked, **limits)))
         assert denied in seen[0]
@@ -288,8 +294,8 @@ def codes(answer: Any) -> list[ErrorCode]:
 
 
 def test_super_users_need_no_rule(tmp_path: Path) -> None:
-    held = Access(authorizer=True, super_users=(Principal.parse(ANYBODY),))
+    held = AccessSettings(authorizer=True, super_users=(Principal.parse(ANYBODY),))
     with running(tmp_path, access=held) as broker, Client(broker.address) as client:
-        assert created(client, rule(Kind.TOPIC, "t", permission=DENY)) == [ErrorCode.NONE]
+        assert created(client, rule(ResourceType.TOPIC, "t", permission=DENY)) == [ErrorCode.NONE]
         client.create("t")
         assert client.produce("t", batch(1)).error_code == ErrorCode.NONE

@@ -10,7 +10,7 @@ from tierd.wire.api import API, ApiKey, has_flexible_header
 from tierd.wire.control import encode_control, make_response
 from tierd.wire.fetch import encode_fetch_response
 from tierd.wire.produce import PartitionProduced, encode_produce_response
-from tierd.wire.schema import Input, reader, shapes
+from tierd.wire.schema import DecodeCursor, field_specs, get_reader
 
 EVERY = [
     (key, version)
@@ -23,7 +23,7 @@ PAUSE_MS = 1234
 
 def read(key: int, version: int, raw: bytes) -> object:
     head = 9 if has_flexible_header(key, version) else 8
-    return reader(load_response_schema(key, version))(Input(memoryview(raw), head))
+    return get_reader(load_response_schema(key, version))(DecodeCursor(memoryview(raw), head))
 
 
 def pause_of(key: int, version: int, raw: bytes) -> int | None:
@@ -42,7 +42,7 @@ def pause_of(key: int, version: int, raw: bytes) -> int | None:
 @pytest.mark.parametrize(("key", "version"), EVERY)
 def test_control_answers(key: ApiKey, version: int) -> None:
     raw = encode_control(7, version, make_response(key, version))
-    has = "throttle_time" in [shape.name for shape in shapes(load_response_schema(key, version))]
+    has = "throttle_time" in [shape.name for shape in field_specs(load_response_schema(key, version))]
     assert pause_of(key, version, raw) == (PAUSE_MS if has else None)
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 from broker.client import Client, batch
 from broker.sasl.rig import PASSWORD, asking, authenticate, handshake, log_in
 from tierd.base.session import Principal
-from tierd.config.access import Access
+from tierd.config.access import AccessSettings
 from tierd.wire.api import ApiKey
 from tierd.wire.errors import ErrorCode
 
@@ -24,7 +24,7 @@ RULE = {
 
 def test_users_are_told_apart(tmp_path: Path) -> None:
     path = tmp_path / "audit.log"
-    held = Access(authorizer=True, super_users=(Principal("User", BOSS),), audit_file=path, quota_windows=2)
+    held = AccessSettings(authorizer=True, super_users=(Principal("User", BOSS),), audit_file=path, quota_windows=2)
     with (
         asking(tmp_path, access=held) as (broker, _),
         Client(broker.address) as boss,

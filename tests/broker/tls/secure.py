@@ -12,24 +12,24 @@ import pytest
 from broker.serving import READERS, Handler, limited
 from kit.certificates import Signed
 from kit.clock import FakeClock
-from tierd.broker.entrances import Entrance
+from tierd.broker.entrances import ListenerSecurity
 from tierd.broker.server import Server
-from tierd.broker.tls.contexts import TlsSide
+from tierd.broker.tls.contexts import TlsListenerConfig
 from tierd.config.listeners import Tls
 
 logging.getLogger("asyncio").setLevel(logging.CRITICAL)  # its complaints about clients that are cut off
 
 
-def side(own: Signed, **more: object) -> TlsSide:
-    return TlsSide(Tls(certificate=own.certificate, key=own.key, **more))  # type: ignore[arg-type]
+def side(own: Signed, **more: object) -> TlsListenerConfig:
+    return TlsListenerConfig(Tls(certificate=own.certificate, key=own.key, **more))  # type: ignore[arg-type]
 
 
 @asynccontextmanager
 async def serving(
-    handler: Handler, tls: TlsSide, clock: FakeClock | None = None, **limits: int
+    handler: Handler, tls: TlsListenerConfig, clock: FakeClock | None = None, **limits: int
 ) -> AsyncIterator[tuple[Server, str, int]]:
     served = Server(handler, limited(**limits), clock or FakeClock(), READERS)
-    host, port = served.listen("127.0.0.1", 0, Entrance("SSL", tls))
+    host, port = served.listen("127.0.0.1", 0, ListenerSecurity("SSL", tls))
     try:
         yield served, host, port
     finally:

@@ -10,8 +10,8 @@ from broker.serving import answer_of, echo, framed, run, until
 from broker.tls.secure import refused, secured, serving, side
 from kit.certificates import Authority, Signed
 from tierd.base.errors import StartRefused
-from tierd.broker.connection import Answer, Connection
-from tierd.broker.tls.contexts import BadCertificates, TlsSide
+from tierd.broker.connection import Connection, HandlerResult
+from tierd.broker.tls.contexts import CertificateError, TlsListenerConfig
 from tierd.config.listeners import Tls
 
 
@@ -20,7 +20,7 @@ def test_whose_certificate_it_is(authority: Authority, own: Signed, least: ssl.T
     async def scenario() -> None:
         seen = []
 
-        def handler(frame: memoryview, connection: Connection) -> Answer:
+        def handler(frame: memoryview, connection: Connection) -> HandlerResult:
             seen.append(connection.session)
             return framed(b"")
 
@@ -76,7 +76,7 @@ def test_renewed_files_are_for_the_next_connection(authority: Authority, tmp_pat
                 assert subject(writer) == "first"
                 assert subject(later) == "second"
             own.key.write_text("nothing")
-            with pytest.raises(BadCertificates, match=r"renewed\.key: contains no valid PEM private key"):
+            with pytest.raises(CertificateError, match=r"renewed\.key: contains no valid PEM private key"):
                 tls.renew()
             async with secured(port, authority.client()) as (_, later):
                 assert subject(later) == "second"
@@ -96,7 +96,7 @@ def test_names_of_certificates_do_not_matter_where_sasl_says_who_it_is(authority
             mapping_rules="RULE:^nobody$/x/",
         )
         for names, failed in ((True, 1), (False, 0)):
-            async with serving(echo, TlsSide(settings, names=names)) as (served, _, port):
+            async with serving(echo, TlsListenerConfig(settings, names=names)) as (served, _, port):
                 async with secured(port, authority.client(authority.sign("alice"))) as (reader, writer):
                     if not names:
                         writer.write(framed(b"a"))

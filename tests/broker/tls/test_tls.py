@@ -15,10 +15,10 @@ from broker.tls.secure import refused, secured, serving, side
 from kit.certificates import Authority, Signed
 from kit.clock import FakeClock
 from tierd.broker import server
-from tierd.broker.connection import Answer, Connection
+from tierd.broker.connection import Connection, HandlerResult
 from tierd.broker.sending import Reply
 from tierd.broker.server import Server
-from tierd.broker.tls.handshakes import HANDSHAKE_MS
+from tierd.broker.tls.handshakes import HANDSHAKE_TIMEOUT_MS
 from tierd.storage.view import FileSpan, LogSlice
 
 MIB = 1024 * 1024
@@ -47,7 +47,7 @@ def test_a_large_answer_comes_from_its_file(authority: Authority, own: Signed, t
     async def scenario() -> None:
         with (tmp_path / "log").open("rb") as file:
 
-            def handler(frame: memoryview, connection: Connection) -> Answer:
+            def handler(frame: memoryview, connection: Connection) -> HandlerResult:
                 spans = (FileSpan(file.fileno(), 10, 5 * MIB), FileSpan(file.fileno(), 6 * MIB, 3 * MIB))
                 slice_ = LogSlice(spans, 8 * MIB, (), on_release=lambda: released.append(True))
                 reply: Reply = [(4 + 8 * MIB).to_bytes(4, "big"), slice_, b"tail"]
@@ -73,7 +73,7 @@ def test_who_reads_slowly_gets_everything(authority: Authority, own: Signed, tmp
     async def scenario() -> None:
         with (tmp_path / "log").open("rb") as file:
 
-            def handler(frame: memoryview, connection: Connection) -> Answer:
+            def handler(frame: memoryview, connection: Connection) -> HandlerResult:
                 slice_ = LogSlice((FileSpan(file.fileno(), 0, len(data)),), len(data), ())
                 return [len(data).to_bytes(4, "big"), slice_]
 
@@ -161,7 +161,7 @@ def test_who_begins_a_handshake_and_does_not_end_it_is_closed(own: Signed, caplo
                 served._sweep()
                 async with client(host, port) as (third, _), client(host, port) as (fourth, _):
                     assert await fourth.read() == b""  # those who shake hands count as connections
-                    clock.advance(HANDSHAKE_MS + 1)
+                    clock.advance(HANDSHAKE_TIMEOUT_MS + 1)
                     served._sweep()
                     for reader in (silent, half, third):
                         assert await reader.read() == b""
@@ -175,7 +175,7 @@ def test_requests_that_wait_for_room_get_it_also_through_tls(authority: Authorit
     async def scenario() -> None:
         most = 0
 
-        def measured(frame: memoryview, connection: Connection) -> Answer:
+        def measured(frame: memoryview, connection: Connection) -> HandlerResult:
             nonlocal most
             most = max(most, served.buffered_bytes)
             return framed(bytes(frame[:1]))
@@ -192,8 +192,8 @@ def test_requests_that_wait_for_room_get_it_also_through_tls(authority: Authorit
                         assert await answer_of(reader) == bytes([number])
 
             await asyncio.gather(*map(one, range(12)))
-            assert most <= served.room.bound_bytes
-            assert served.room.waiting == 0
+            assert most <= served.memory_pool.bound_bytes
+            assert served.memory_pool.waiting == 0
 
     run(scenario())
 
@@ -206,7 +206,7 @@ def test_a_peer_that_stops_in_the_middle_makes_room(authority: Authority, own: S
                 writer.write((90 * MIB).to_bytes(4, "big") + bytes(40_000))
                 await until(lambda: served.buffered_bytes > 0)
                 served._sweep()
-                clock.advance(server.SLOWEST_BYTES_S * 1000)
+                clock.advance(server.MIN_RECEIVE_BYTES_S * 1000)
                 served._sweep()
                 assert await reader.read() == b""
             await until(lambda: served.connections == 0)
@@ -290,7 +290,7 @@ def test_hellos_that_are_broken_in_many_ways(authority: Authority, own: Signed) 
                         _, writer = await stack.enter_async_context(client(host, port))
                         writer.write(broken())
             await until(lambda: served.accepted == 400)
-            clock.advance(HANDSHAKE_MS + 1)
+            clock.advance(HANDSHAKE_TIMEOUT_MS + 1)
             served._sweep()
             async with secured(port, authority.client()) as (reader, writer):
                 writer.write(framed(b"well"))

@@ -11,11 +11,11 @@ from kit.clock import FakeClock
 from tierd.base.errors import CorruptFile, DiskFull, TierdError
 from tierd.base.ids import TopicPartition
 from tierd.broker.transactions.codec import decode_key, decode_transaction
-from tierd.broker.transactions.coordinator import Limits, Transactions
-from tierd.broker.transactions.machine import TV2, Producer, Refused
-from tierd.broker.transactions.model import State, Transaction
+from tierd.broker.transactions.coordinator import TransactionCoordinator, TransactionLimits
+from tierd.broker.transactions.machine import TV2, Producer, TransactionError
+from tierd.broker.transactions.model import State, TransactionMetadata
 from tierd.broker.transactions.ports import Marker
-from tierd.storage.batch import patch, walk
+from tierd.storage.batch import assign_offset_and_epoch, iter_batches
 from tierd.storage.records import iter_records
 from tierd.wire.errors import ErrorCode
 
@@ -81,10 +81,10 @@ class MemoryLog:
         self.steps.before()
         held = self.raw.setdefault(partition, bytearray())
         end = 0
-        for _, header in walk(bytes(held)):
+        for _, header in iter_batches(bytes(held)):
             end = header.next_offset
         placed = bytearray(batch)
-        patch(placed, 0, end, 1)
+        assign_offset_and_epoch(placed, 0, end, 1)
         held += placed
         self.steps.done()
         if self.slow is None:
@@ -92,21 +92,21 @@ class MemoryLog:
         self.slow.append(asyncio.get_running_loop().create_future())
         return self.slow[-1]
 
-    def told(self, partition: int, wrong: Iterable[str]) -> None:
+    def report_load_errors(self, partition: int, wrong: Iterable[str]) -> None:
         self.wrong[partition] = tuple(wrong)
 
     async def replay(self, partition: int) -> AsyncIterator[bytes]:
         if self.unreadable:
             raise CorruptFile(f"partition {partition}", 0, "bad batch")
         raw = bytes(self.raw.get(partition, b""))
-        for position, header in walk(raw):
+        for position, header in iter_batches(raw):
             yield raw[position : position + header.size_bytes]
 
-    def records(self) -> list[tuple[str, Transaction | None]]:
+    def records(self) -> list[tuple[str, TransactionMetadata | None]]:
         """Of all partitions, each in its order."""
         found = []
         for raw in self.raw.values():
-            for position, header in walk(bytes(raw)):
+            for position, header in iter_batches(bytes(raw)):
                 for record in iter_records(memoryview(raw)[position : position + header.size_bytes], header):
                     name = decode_key(bytes(record.key or b""), "")
                     assert name is not None
@@ -162,14 +162,14 @@ class Rig:
         self.broken: list[BaseException] = []
         self.on_disk: set[TopicPartition] = set()
         ids = itertools.count(1000 * start)
-        self.transactions = Transactions(
+        self.transactions = TransactionCoordinator(
             self.log,
             self.markers,
             self.clock,
             lambda: next(ids),
             epoch=lambda: start,
             on_disk=lambda tp: tp in self.on_disk,
-            limits=Limits(unused_ms=1_000_000, memory_bytes=memory_bytes),
+            limits=TransactionLimits(unused_ms=1_000_000, memory_bytes=memory_bytes),
             broken=self.broken.append,
         )
         self.running = asyncio.create_task(self.transactions.run())
@@ -183,7 +183,7 @@ class Rig:
         await self.transactions.close()
         await asyncio.wait({self.running})
 
-    async def until(self, transactional_id: str, *states: State) -> Transaction:
+    async def until(self, transactional_id: str, *states: State) -> TransactionMetadata:
         """Wait until the id is in one of *states*; raises what broke the coordinator."""
         while True:
             if self.broken:
@@ -215,6 +215,6 @@ async def begin(rig: Rig, name: str = "x", *, version: int = TV2) -> Producer:
 
 
 async def refusal(work: Awaitable[object]) -> ErrorCode:
-    with pytest.raises(Refused) as refused:
+    with pytest.raises(TransactionError) as refused:
         await work
     return refused.value.code

@@ -12,15 +12,15 @@ from kit.golden import golden
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import TopicPartition
 from tierd.broker.transactions.codec import decode_key, decode_transaction, encode_key, encode_transaction
-from tierd.broker.transactions.model import State, Transaction
-from tierd.storage.batch import walk
+from tierd.broker.transactions.model import State, TransactionMetadata
+from tierd.storage.batch import iter_batches
 from tierd.storage.records import iter_records
 
 
 def recorded() -> Iterator[tuple[bytes, bytes]]:
     """(key, value) of every record."""
     raw = (golden("kafka") / "clean" / "__transaction_state-0" / f"{0:020}.log").read_bytes()
-    for position, header in walk(raw):
+    for position, header in iter_batches(raw):
         for record in iter_records(memoryview(raw)[position : position + header.size_bytes], header):
             assert record.key is not None
             assert record.value is not None
@@ -45,7 +45,7 @@ PARTITIONS = st.frozensets(st.builds(TopicPartition, st.text("ab.", min_size=1, 
 
 @given(
     st.builds(
-        Transaction,
+        TransactionMetadata,
         producer_id=st.integers(-1, 2**63 - 1),
         producer_epoch=st.integers(-1, 2**15 - 1),
         timeout_ms=st.integers(0, 2**31 - 1),
@@ -58,7 +58,7 @@ PARTITIONS = st.frozensets(st.builds(TopicPartition, st.text("ab.", min_size=1, 
         client_version=st.integers(0, 2),
     )
 )
-def test_any_transaction_comes_back(made: Transaction) -> None:
+def test_any_transaction_comes_back(made: TransactionMetadata) -> None:
     assert decode_transaction(encode_transaction(made), "") == made
 
 

@@ -8,7 +8,7 @@ import pytest
 from tierd.base.errors import DiskFull
 from tierd.broker.transactions.machine import TV2, Producer
 from tierd.broker.transactions.model import State
-from tierd.broker.transactions.ports import Question
+from tierd.broker.transactions.ports import VerificationQuery
 from tierd.wire.errors import ErrorCode
 
 from .rig import PARTITIONS, TIMEOUT_MS, A, B, Cut, Rig, S, Steps, begin, refusal, run
@@ -149,7 +149,7 @@ async def _goes_on(rig: Rig, producer: Producer, stored: list[State | None], *, 
         assert rig.markers.written == {}
         return
     done = await rig.until("x", S.COMPLETE_COMMIT, S.COMPLETE_ABORT)
-    assert done.commits is commit
+    assert done.is_commit is commit
     assert rig.markers.written == {tp: [(done.producer_id, 1, commit)] for tp in (A, B)}
     if producer.id >= 0:
         assert await rig.transactions.end("x", producer, commit=commit, version=TV2) == (producer.id, 1)
@@ -197,7 +197,7 @@ def test_a_transaction_that_takes_too_long_is_aborted() -> None:
         producer = await begin(rig)
         rig.clock.advance(TIMEOUT_MS)
         await rig.transactions.step()
-        assert rig.transactions.covers(Question("x", producer.id, 0, [A]))
+        assert rig.transactions.covers(VerificationQuery("x", producer.id, 0, [A]))
         rig.clock.advance(1)
         await rig.transactions.step()
         await rig.until("x", S.COMPLETE_ABORT)
@@ -245,22 +245,26 @@ def test_what_produce_is_told() -> None:
     async def work(rig: Rig) -> None:
         verify = rig.transactions.verify
         mapping, fenced = ErrorCode.INVALID_PRODUCER_ID_MAPPING, ErrorCode.PRODUCER_FENCED
-        assert await verify(Question("x", 1, 0, [A, B]), add=True) == {A: mapping, B: mapping}
+        assert await verify(VerificationQuery("x", 1, 0, [A, B]), add=True) == {A: mapping, B: mapping}
         producer = Producer(*await rig.transactions.init("x", TIMEOUT_MS, None))
-        assert await verify(Question("x", producer.id, 0, [A]), add=False) == {A: ErrorCode.TRANSACTION_ABORTABLE}
-        assert await verify(Question("x", producer.id, 1, [A]), add=True) == {A: fenced}
-        assert await verify(Question("x", producer.id, 0, [A]), add=True) == {}
-        assert await verify(Question("x", producer.id, 0, [A, B]), add=False) == {B: ErrorCode.TRANSACTION_ABORTABLE}
-        assert rig.transactions.covers(Question("x", producer.id, 0, [A]))
+        assert await verify(VerificationQuery("x", producer.id, 0, [A]), add=False) == {
+            A: ErrorCode.TRANSACTION_ABORTABLE
+        }
+        assert await verify(VerificationQuery("x", producer.id, 1, [A]), add=True) == {A: fenced}
+        assert await verify(VerificationQuery("x", producer.id, 0, [A]), add=True) == {}
+        assert await verify(VerificationQuery("x", producer.id, 0, [A, B]), add=False) == {
+            B: ErrorCode.TRANSACTION_ABORTABLE
+        }
+        assert rig.transactions.covers(VerificationQuery("x", producer.id, 0, [A]))
         for other in [("y", producer.id, 0), ("x", producer.id + 1, 0), ("x", producer.id, 1)]:
-            assert not rig.transactions.covers(Question(*other, [A]))
-        assert not rig.transactions.covers(Question("x", producer.id, 0, [A, B]))
+            assert not rig.transactions.covers(VerificationQuery(*other, [A]))
+        assert not rig.transactions.covers(VerificationQuery("x", producer.id, 0, [A, B]))
         rig.markers.errors[A] = ErrorCode.KAFKA_STORAGE_ERROR
         await rig.transactions.end("x", producer, commit=True, version=TV2)
         busy = ErrorCode.CONCURRENT_TRANSACTIONS
-        assert not rig.transactions.covers(Question("x", producer.id, 0, [A]))
-        assert await verify(Question("x", producer.id, 1, [A]), add=True) == {A: busy}
-        assert await verify(Question("x", producer.id, 1, [A]), add=False) == {A: busy}
+        assert not rig.transactions.covers(VerificationQuery("x", producer.id, 0, [A]))
+        assert await verify(VerificationQuery("x", producer.id, 1, [A]), add=True) == {A: busy}
+        assert await verify(VerificationQuery("x", producer.id, 1, [A]), add=False) == {A: busy}
         rig.markers.errors.clear()
 
     run(work)

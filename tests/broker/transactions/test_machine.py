@@ -11,15 +11,15 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from tierd.base.ids import TopicPartition
 from tierd.broker.transactions import machine
 from tierd.broker.transactions.codec import decode_transaction, encode_transaction
-from tierd.broker.transactions.machine import LAST_EPOCH, MAX_EPOCH, TV2, Producer, Refused
-from tierd.broker.transactions.model import State, Transaction, may_become
+from tierd.broker.transactions.machine import LAST_EPOCH, MAX_EPOCH, TV2, Producer, TransactionError
+from tierd.broker.transactions.model import State, TransactionMetadata, is_valid_transition
 from tierd.wire.errors import ErrorCode
 
 T, TV1 = 1000, 0
 A, B = TopicPartition("t", 0), TopicPartition("t", 1)
 
 
-def transaction(state: State = State.EMPTY, epoch: int = 5, version: int = TV2, **more: object) -> Transaction:
+def transaction(state: State = State.EMPTY, epoch: int = 5, version: int = TV2, **more: object) -> TransactionMetadata:
     ongoing = state in (State.ONGOING, State.PREPARE_COMMIT, State.PREPARE_ABORT)
     values: dict[str, object] = {
         "producer_id": 7,
@@ -32,22 +32,24 @@ def transaction(state: State = State.EMPTY, epoch: int = 5, version: int = TV2, 
         "previous_producer_id": 7,
         "client_version": version,
     }
-    return Transaction(**(values | more))  # type: ignore[arg-type]
+    return TransactionMetadata(**(values | more))  # type: ignore[arg-type]
 
 
 def fresh() -> int:
     return 99
 
 
-def end(old: Transaction | None, epoch: int, commit: bool, version: int = TV2, producer_id: int = 7) -> Transaction:
+def end(
+    old: TransactionMetadata | None, epoch: int, commit: bool, version: int = TV2, producer_id: int = 7
+) -> TransactionMetadata:
     return machine.end(old, Producer(producer_id, epoch), commit=commit, version=version, fresh_id=fresh, now_ms=T + 9)
 
 
-def code(old: Transaction | None, epoch: int, commit: bool, version: int = TV2) -> ErrorCode | str:
+def code(old: TransactionMetadata | None, epoch: int, commit: bool, version: int = TV2) -> ErrorCode | str:
     """What EndTxn answers: an error, `same` when nothing changes, `bump` when the epoch goes up."""
     try:
         value = end(old, epoch, commit, version)
-    except Refused as error:
+    except TransactionError as error:
         return error.code
     if value is old:
         return "same"
@@ -116,10 +118,10 @@ def test_an_end_of_older_clients_is_no_retry_of_version_2() -> None:
 def test_an_id_that_is_not_known() -> None:
     mapping = ErrorCode.INVALID_PRODUCER_ID_MAPPING
     assert code(None, 0, True) == code(None, 0, True, TV1) == mapping
-    with pytest.raises(Refused) as refused:
+    with pytest.raises(TransactionError) as refused:
         end(transaction(S.ONGOING), 5, True, producer_id=8)
     assert refused.value.code is mapping
-    with pytest.raises(Refused) as refused:
+    with pytest.raises(TransactionError) as refused:
         machine.add(None, Producer(7, 5), [A], TV2, T)
     assert refused.value.code is mapping
 
@@ -128,10 +130,10 @@ def test_when_epochs_run_out_the_end_switches_to_another_producer_id() -> None:
     ongoing = transaction(S.ONGOING, LAST_EPOCH)
     prepared = end(ongoing, LAST_EPOCH, True)
     assert (prepared.producer_id, prepared.producer_epoch) == (7, MAX_EPOCH)  # Markers carry it.
-    assert prepared.told == (99, 0)
+    assert prepared.client_identity == (99, 0)
     assert code(prepared, LAST_EPOCH, True) == BUSY
     done = machine.complete(prepared, T)
-    assert done.told == (done.producer_id, done.producer_epoch) == (99, 0)
+    assert done.client_identity == (done.producer_id, done.producer_epoch) == (99, 0)
     assert done.next_producer_id is None
     assert end(done, LAST_EPOCH, True) is done
     assert code(done, LAST_EPOCH, False) == ITS
@@ -141,7 +143,7 @@ def test_when_epochs_run_out_the_end_switches_to_another_producer_id() -> None:
 
 def test_a_first_init() -> None:
     made = machine.init(None, Producer(3, 3), 60_000, fresh, T)
-    assert (made.told, made.state, made.timeout_ms) == ((99, 0), S.EMPTY, 60_000)
+    assert (made.client_identity, made.state, made.timeout_ms) == ((99, 0), S.EMPTY, 60_000)
 
 
 @pytest.mark.parametrize("state", [S.EMPTY, S.COMPLETE_ABORT, S.COMPLETE_COMMIT])
@@ -149,21 +151,26 @@ def test_init_raises_the_epoch(state: State) -> None:
     old = transaction(state, last_epoch=4)
     for given in (None, Producer(7, 5)):
         made = machine.init(old, given, 10, fresh, T + 1)
-        assert (made.told, made.state, made.timeout_ms, made.partitions) == ((7, 6), S.EMPTY, 10, frozenset())
-        assert may_become(old.state, made.state)
+        assert (made.client_identity, made.state, made.timeout_ms, made.partitions) == (
+            (7, 6),
+            S.EMPTY,
+            10,
+            frozenset(),
+        )
+        assert is_valid_transition(old.state, made.state)
         # The same request once more: only who went on may have the same epoch again.
         if given is None:
-            assert machine.init(made, None, 10, fresh, T).told == (7, 7)
-            with pytest.raises(Refused, match="epoch 5"):
+            assert machine.init(made, None, 10, fresh, T).client_identity == (7, 7)
+            with pytest.raises(TransactionError, match="epoch 5"):
                 machine.init(made, Producer(7, 5), 10, fresh, T)
         else:
-            assert machine.init(made, given, 10, fresh, T).told == (7, 6)
-    assert machine.init(old, Producer(7, 4), 10, fresh, T).told == (7, 5)
+            assert machine.init(made, given, 10, fresh, T).client_identity == (7, 6)
+    assert machine.init(old, Producer(7, 4), 10, fresh, T).client_identity == (7, 5)
 
 
 @pytest.mark.parametrize("given", [Producer(7, 3), Producer(7, 6), Producer(8, 5), Producer(8, LAST_EPOCH)])
 def test_init_shuts_out_who_is_not_the_newest(given: Producer) -> None:
-    with pytest.raises(Refused) as refused:
+    with pytest.raises(TransactionError) as refused:
         machine.init(transaction(last_epoch=4), given, 10, fresh, T)
     assert refused.value.code is PF
 
@@ -171,13 +178,13 @@ def test_init_shuts_out_who_is_not_the_newest(given: Producer) -> None:
 @pytest.mark.parametrize("given", [None, Producer(7, LAST_EPOCH)])
 def test_init_with_no_epoch_left(given: Producer | None) -> None:
     made = machine.init(transaction(epoch=LAST_EPOCH), given, 10, fresh, T)
-    assert made.told == (99, 0)
+    assert made.client_identity == (99, 0)
     retried = Producer(7, LAST_EPOCH)
     if given is None:
-        with pytest.raises(Refused):
+        with pytest.raises(TransactionError):
             machine.init(made, retried, 10, fresh, T)
     else:
-        assert machine.init(made, retried, 10, fresh, T).told == (99, 0)
+        assert machine.init(made, retried, 10, fresh, T).client_identity == (99, 0)
 
 
 @pytest.mark.parametrize("version", [TV1, TV2])
@@ -186,20 +193,20 @@ def test_init_aborts_what_goes_on(version: int) -> None:
     aborting = machine.init(ongoing, None, 10, fresh, T)
     assert (aborting.state, aborting.producer_epoch, aborting.partitions) == (S.PREPARE_ABORT, 6, frozenset({A}))
     for given in (None, Producer(7, 5), Producer(7, 6)):
-        with pytest.raises(Refused) as refused:
+        with pytest.raises(TransactionError) as refused:
             machine.init(aborting, given, 10, fresh, T)
         assert refused.value.code is BUSY
     done = machine.complete(aborting, T)
-    with pytest.raises(Refused) as refused:
+    with pytest.raises(TransactionError) as refused:
         machine.add(done, Producer(7, 5), [A], version, T)
     assert refused.value.code is PF
     assert code(done, 5, True, version) == (ITS if version == TV2 else PF)
     # The one whose transaction it was may go on, until another one has a newer epoch.
-    assert machine.init(done, Producer(7, 5), 10, fresh, T).told == (7, 6)
+    assert machine.init(done, Producer(7, 5), 10, fresh, T).client_identity == (7, 6)
     newer = machine.init(done, None, 10, fresh, T)
-    assert newer.told == (7, 7)
+    assert newer.client_identity == (7, 7)
     for epoch in (5, 6):
-        with pytest.raises(Refused):
+        with pytest.raises(TransactionError):
             machine.init(newer, Producer(7, epoch), 10, fresh, T)
 
 
@@ -207,7 +214,7 @@ def test_init_aborts_what_goes_on(version: int) -> None:
 def test_fencing_stops_at_the_last_epoch(epoch: int) -> None:
     done = machine.complete(machine.fence(transaction(S.ONGOING, epoch), T), T)
     assert (done.producer_id, done.producer_epoch) == (7, MAX_EPOCH)
-    assert machine.init(done, None, 10, fresh, T).told == (99, 0)
+    assert machine.init(done, None, 10, fresh, T).client_identity == (99, 0)
 
 
 def test_add() -> None:
@@ -220,7 +227,7 @@ def test_add() -> None:
     done = machine.complete(end(more, 5, True), T + 3)
     assert machine.add(done, Producer(7, 6), [B], TV2, T + 4).started_ms == T + 4
     for state in (S.PREPARE_ABORT, S.PREPARE_COMMIT):
-        with pytest.raises(Refused) as refused:
+        with pytest.raises(TransactionError) as refused:
             machine.add(transaction(state), owner, [A], TV2, T)
         assert refused.value.code is BUSY
 
@@ -234,22 +241,22 @@ def test_verify() -> None:
         (ongoing, Producer(8, 5), ErrorCode.INVALID_PRODUCER_ID_MAPPING),
         (transaction(S.PREPARE_COMMIT), Producer(7, 5), BUSY),
     ]:
-        with pytest.raises(Refused) as refused:
+        with pytest.raises(TransactionError) as refused:
             machine.verify(old, given, [A])
         assert refused.value.code is why
 
 
 def test_time() -> None:
     ongoing = transaction(S.ONGOING)
-    assert not machine.timed_out(ongoing, T + 60_000)
-    assert machine.timed_out(ongoing, T + 60_001)
-    assert machine.timed_out(transaction(S.ONGOING, started_ms=None), T + 60_001)
-    assert not machine.timed_out(transaction(S.PREPARE_ABORT), T + 99_999)
-    assert not machine.expired(ongoing, T + 10**9, 100)
-    assert not machine.expired(transaction(S.PREPARE_COMMIT), T + 10**9, 100)
+    assert not machine.is_timed_out(ongoing, T + 60_000)
+    assert machine.is_timed_out(ongoing, T + 60_001)
+    assert machine.is_timed_out(transaction(S.ONGOING, started_ms=None), T + 60_001)
+    assert not machine.is_timed_out(transaction(S.PREPARE_ABORT), T + 99_999)
+    assert not machine.is_expired(ongoing, T + 10**9, 100)
+    assert not machine.is_expired(transaction(S.PREPARE_COMMIT), T + 10**9, 100)
     for state in (S.EMPTY, S.COMPLETE_ABORT, S.COMPLETE_COMMIT):
-        assert not machine.expired(transaction(state), T + 99, 100)
-        assert machine.expired(transaction(state), T + 100, 100)
+        assert not machine.is_expired(transaction(state), T + 99, 100)
+        assert machine.is_expired(transaction(state), T + 100, 100)
 
 
 def test_a_fence_that_took_the_last_epoch_leaves_another_id_to_go_on_with() -> None:
@@ -257,9 +264,11 @@ def test_a_fence_that_took_the_last_epoch_leaves_another_id_to_go_on_with() -> N
     assert fenced.producer_epoch == MAX_EPOCH
     assert code(fenced, LAST_EPOCH, False) == PF
     made = machine.init(fenced, Producer(7, LAST_EPOCH), 10, fresh, T)
-    assert made.told[1] == 0
-    assert made.told[0] != 7
-    assert machine.init(made, Producer(7, LAST_EPOCH), 10, fresh, T).told == made.told, "a retry of the same request"
+    assert made.client_identity[1] == 0
+    assert made.client_identity[0] != 7
+    assert machine.init(made, Producer(7, LAST_EPOCH), 10, fresh, T).client_identity == made.client_identity, (
+        "a retry of the same request"
+    )
 
 
 class Sequences(RuleBasedStateMachine):
@@ -269,7 +278,7 @@ class Sequences(RuleBasedStateMachine):
         super().__init__()
         ids = itertools.count(100)
         self.fresh = lambda: next(ids)
-        self.value: Transaction | None = None
+        self.value: TransactionMetadata | None = None
         self.now_ms = T
         self.owner: dict[tuple[int, int], int] = {}
         """Which client was told which producer id and epoch."""
@@ -280,18 +289,18 @@ class Sequences(RuleBasedStateMachine):
     def begin(self, epoch: int) -> None:
         first = machine.init(None, None, 60_000, self.fresh, self.now_ms)
         self.value = replace(first, producer_epoch=epoch)
-        self.give(0, self.value.told)
+        self.give(0, self.value.client_identity)
 
-    def take(self, value: Transaction) -> None:
+    def take(self, value: TransactionMetadata) -> None:
         assert self.value is not None
         old, self.value = self.value, value
         if value is old:
             return
-        assert may_become(old.state, value.state)
+        assert is_valid_transition(old.state, value.state)
         assert value.producer_id != old.producer_id or value.producer_epoch >= old.producer_epoch
-        if old.deciding:
-            assert value.decided, "what is decided is ended before anything else"
-            assert value.commits is old.commits
+        if old.is_prepared:
+            assert value.is_complete, "what is decided is ended before anything else"
+            assert value.is_commit is old.is_commit
 
     def give(self, client: int, told: tuple[int, int]) -> None:
         assert self.owner.setdefault(told, client) == client, f"{told} has two owners"
@@ -304,13 +313,13 @@ class Sequences(RuleBasedStateMachine):
         given = None if new or client not in self.has else Producer(*self.has[client])
         try:
             value = machine.init(self.value, given, 60_000, self.fresh, self.now_ms)
-        except Refused:
+        except TransactionError:
             return
         self.take(value)
-        if not value.deciding and not lost:
-            self.give(client, value.told)
-        elif not value.deciding:
-            assert self.owner.get(value.told, client) == client
+        if not value.is_prepared and not lost:
+            self.give(client, value.client_identity)
+        elif not value.is_prepared:
+            assert self.owner.get(value.client_identity, client) == client
 
     @rule(client=st.integers(0, 2), partition=st.sampled_from([A, B]), version=st.sampled_from([TV1, TV2]))
     @precondition(lambda self: self.value is not None)
@@ -318,10 +327,10 @@ class Sequences(RuleBasedStateMachine):
         if client in self.has:
             try:
                 self.take(machine.add(self.value, Producer(*self.has[client]), [partition], version, self.now_ms))
-            except Refused:
+            except TransactionError:
                 return
             assert self.value is not None
-            assert self.value.told == self.has[client]
+            assert self.value.client_identity == self.has[client]
 
     @rule(client=st.integers(0, 2), commit=st.booleans(), lost=st.booleans(), version=st.sampled_from([TV1, TV2]))
     @precondition(lambda self: self.value is not None)
@@ -333,15 +342,15 @@ class Sequences(RuleBasedStateMachine):
             value = machine.end(
                 self.value, given, commit=commit, version=version, fresh_id=self.fresh, now_ms=self.now_ms
             )
-        except Refused:
+        except TransactionError:
             return
         self.take(value)
-        assert value.commits is commit
+        assert value.is_commit is commit
         if not lost:
-            self.give(client, value.told if version == TV2 else (given.id, given.epoch))
+            self.give(client, value.client_identity if version == TV2 else (given.id, given.epoch))
 
     @rule()
-    @precondition(lambda self: self.value is not None and self.value.deciding)
+    @precondition(lambda self: self.value is not None and self.value.is_prepared)
     def complete(self) -> None:
         assert self.value is not None
         self.take(machine.complete(self.value, self.now_ms))

@@ -17,14 +17,14 @@ from broker.running import Running, running
 from kit.clock import FakeClock
 from kit.golden import golden
 from tierd.broker.transactions.codec import decode_key, decode_transaction
-from tierd.broker.transactions.model import State, Transaction
+from tierd.broker.transactions.model import State, TransactionMetadata
 from tierd.broker.transactions.ports import STATE_TOPIC
-from tierd.config.coordination import Transactions
+from tierd.config.coordination import TransactionSettings
 from tierd.storage.header import TRANSACTIONAL
 from tierd.storage.records import iter_records
 from tierd.wire.api import API, ApiKey
 from tierd.wire.errors import ErrorCode
-from tierd.wire.schema import Input, reader
+from tierd.wire.schema import DecodeCursor, get_reader
 
 INIT, ADD, OFFSETS, END, DESCRIBE, LIST = 22, 24, 25, 26, 65, 66
 NONE = ErrorCode.NONE
@@ -37,7 +37,7 @@ def broker(tmp_path: Path) -> Iterator[Running]:
 
 
 def one_partition() -> dict[str, Any]:
-    return {"offsets_topic_partitions": 1, "transactions": Transactions(topic_partitions=1)}
+    return {"offsets_topic_partitions": 1, "transactions": TransactionSettings(topic_partitions=1)}
 
 
 @pytest.fixture
@@ -47,7 +47,7 @@ def client(broker: Running) -> Iterator[Client]:
         yield opened
 
 
-def stored(broker: Running) -> list[tuple[str, Transaction | None]]:
+def stored(broker: Running) -> list[tuple[str, TransactionMetadata | None]]:
     """Every record of the topic."""
     log = broker.log(STATE_TOPIC)
     found = []
@@ -219,7 +219,7 @@ def describe(client: Client, *names: str) -> Any:
     raw = client.frame()
     schema = load_response_schema(DESCRIBE, 0)
     _, position = entity_reader(schema.__header_schema__)(raw, 0)
-    return reader(schema)(Input(memoryview(raw), position)).transaction_states
+    return get_reader(schema)(DecodeCursor(memoryview(raw), position)).transaction_states
 
 
 def test_what_tools_see(client: Client) -> None:

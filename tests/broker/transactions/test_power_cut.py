@@ -16,7 +16,7 @@ from broker.running import Running, settings
 from kit.machine import hang_up
 from kit.model_disk import ModelDisk, PowerCut
 from tierd.base.clock import SystemClock
-from tierd.config.coordination import Transactions
+from tierd.config.coordination import TransactionSettings
 from tierd.storage.batch import ControlType, parse_control
 from tierd.storage.header import TRANSACTIONAL
 from tierd.storage.records import iter_records
@@ -42,7 +42,7 @@ class Told:
 def booted(root: Path, disk: ModelDisk, dies_after: int | None = None) -> Iterator[tuple[Running, Client]]:
     """A broker and its client until the power goes, so many steps later; raises PowerCut then."""
     durable = {"tierd.acks.durability": "disk"}
-    config = settings(root, set_overrides=durable, transactions=Transactions(topic_partitions=1))
+    config = settings(root, set_overrides=durable, transactions=TransactionSettings(topic_partitions=1))
     broker = Running(config, None, SystemClock())
     broker.disk = disk
     disk.power_on()

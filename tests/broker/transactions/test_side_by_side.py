@@ -6,8 +6,8 @@ from random import Random
 
 import pytest
 
-from tierd.broker.transactions.machine import TV2, Producer, Refused
-from tierd.broker.transactions.ports import Question
+from tierd.broker.transactions.machine import TV2, Producer, TransactionError
+from tierd.broker.transactions.ports import VerificationQuery
 from tierd.wire.errors import ErrorCode
 
 from .rig import TIMEOUT_MS, A, B, Rig, S, run
@@ -60,7 +60,7 @@ class World:
             name = self._dice.choice(NAMES)
             try:
                 owned[name] = await self._request(name, owned.get(name))
-            except Refused as error:
+            except TransactionError as error:
                 await asyncio.sleep(0)
                 if error.code is not ErrorCode.CONCURRENT_TRANSACTIONS:
                     owned.pop(name, None)
@@ -75,8 +75,8 @@ class World:
             given = owned if asked < 0.05 else None
             return Producer(*await transactions.init(name, TIMEOUT_MS, given))
         if asked < 0.6:
-            refused = await transactions.verify(Question(name, owned.id, owned.epoch, [A, B]), add=True)
-            assert refused or transactions.covers(Question(name, owned.id, owned.epoch, [A, B]))
+            refused = await transactions.verify(VerificationQuery(name, owned.id, owned.epoch, [A, B]), add=True)
+            assert refused or transactions.covers(VerificationQuery(name, owned.id, owned.epoch, [A, B]))
             return owned
         return Producer(*await transactions.end(name, owned, commit=asked < 0.8, version=TV2))
 
@@ -85,7 +85,7 @@ class World:
 def test_log_and_memory_agree(seed: int) -> None:
     async def work(rig: Rig) -> None:
         await World(rig, Random(seed)).live()
-        listed = await rig.transactions.listed()
+        listed = await rig.transactions.list_all()
         assert dict(rig.log.records()) == {
             name: dataclasses.replace(value, last_epoch=None) for name, value in listed.items()
         }

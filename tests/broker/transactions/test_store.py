@@ -8,7 +8,7 @@ from tierd.base.errors import DiskFull
 from tierd.base.ids import TopicPartition
 from tierd.broker.transactions.coordinator import EXPIRY_MS
 from tierd.broker.transactions.machine import LAST_EPOCH, TV2, Producer
-from tierd.broker.transactions.ports import Question
+from tierd.broker.transactions.ports import VerificationQuery
 from tierd.storage.errors import StorageFailed
 from tierd.wire.errors import ErrorCode
 
@@ -30,13 +30,13 @@ def test_nothing_is_told_before_it_is_durable() -> None:
     async def work(rig: Rig) -> None:
         producer = Producer(*await rig.transactions.init("x", TIMEOUT_MS, None))
         disk = await slow(rig)
-        adding = asyncio.create_task(rig.transactions.verify(Question("x", producer.id, 0, [A]), add=True))
+        adding = asyncio.create_task(rig.transactions.verify(VerificationQuery("x", producer.id, 0, [A]), add=True))
         await appended(disk, 1)
-        assert not rig.transactions.covers(Question("x", producer.id, 0, [A]))
+        assert not rig.transactions.covers(VerificationQuery("x", producer.id, 0, [A]))
         assert not adding.done()
         disk[0].set_result(None)
         assert await adding == {}
-        assert rig.transactions.covers(Question("x", producer.id, 0, [A]))
+        assert rig.transactions.covers(VerificationQuery("x", producer.id, 0, [A]))
         ending = asyncio.create_task(rig.transactions.end("x", producer, commit=True, version=TV2))
         await appended(disk, 2)
         for _ in range(10):
@@ -87,13 +87,13 @@ def test_a_disk_that_fails_changes_nothing() -> None:
         await appended(disk, 1)
         disk[0].set_exception(StorageFailed("the disk is gone"))
         assert await refusal(adding) is away
-        assert not rig.transactions.covers(Question("x", producer.id, 0, [A]))
+        assert not rig.transactions.covers(VerificationQuery("x", producer.id, 0, [A]))
         rig.log.slow = None
         rig.log.fails = DiskFull("below the reserve")
         assert await refusal(rig.transactions.add("x", producer, [A], version=TV2)) is away
         assert await refusal(rig.transactions.init("new", TIMEOUT_MS, None)) is away
         assert await rig.transactions.describe("new") is None
-        assert set(await rig.transactions.listed()) == {"x"}
+        assert set(await rig.transactions.list_all()) == {"x"}
         rig.log.fails = None
         await rig.transactions.add("x", producer, [A], version=TV2)
 
@@ -121,15 +121,15 @@ def test_a_topic_that_cannot_be_read_or_made() -> None:
         rig.log.unreadable = True
         away = ErrorCode.COORDINATOR_NOT_AVAILABLE
         assert await refusal(rig.transactions.init("x", TIMEOUT_MS, None)) is away
-        assert await rig.transactions.verify(Question("x", 1, 0, [A]), add=True) == {A: away}
+        assert await rig.transactions.verify(VerificationQuery("x", 1, 0, [A]), add=True) == {A: away}
         rig.log.made = True
         assert await refusal(rig.transactions.init("x", TIMEOUT_MS, None)) is away
-        assert await refusal(rig.transactions.listed()) is away
+        assert await refusal(rig.transactions.list_all()) is away
         rig.log.unreadable = False
         assert await refusal(rig.transactions.init("x", TIMEOUT_MS, None)) is away  # not read again at once
         rig.clock.advance(100)
         await begin(rig)
-        assert set(await rig.transactions.listed()) == {"x"}
+        assert set(await rig.transactions.list_all()) == {"x"}
 
     run(work)
 
@@ -144,9 +144,9 @@ def test_ids_that_nobody_uses_are_forgotten() -> None:
         await rig.transactions.init("used", TIMEOUT_MS, None)
         await rig.transactions.step()
         await rig.until("open", S.COMPLETE_ABORT)  # It took too long; that was a use.
-        assert set(await rig.transactions.listed()) == {"open", "used"}
+        assert set(await rig.transactions.list_all()) == {"open", "used"}
         again = await rig.restart()
-        assert set(await again.transactions.listed()) == {"open", "used"}
+        assert set(await again.transactions.list_all()) == {"open", "used"}
         assert await again.transactions.init("x3", TIMEOUT_MS, None) == (2000, 0)
         await again.stop()
 
@@ -166,7 +166,7 @@ def test_memory_is_bounded() -> None:
         await rig.transactions.end("x0", owner, commit=True, version=TV2)  # What is begun can always be ended.
         rig.clock.advance(max(1_000_000, EXPIRY_MS))
         await rig.transactions.step()
-        assert await rig.transactions.listed() == {}
+        assert await rig.transactions.list_all() == {}
         for number in range(9):
             await rig.transactions.init(f"y{number}", TIMEOUT_MS, None)
         assert await refusal(rig.transactions.init("y9", TIMEOUT_MS, None)) is full

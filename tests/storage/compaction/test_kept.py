@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 
 from kit.formats import mutations
 from tierd.base.errors import CorruptFile
-from tierd.storage.compaction.kept import Kept, kept_at
-from tierd.storage.compaction.raw import raw_records
+from tierd.storage.compaction.kept import RetainedRecords, locate_retained_records
+from tierd.storage.compaction.raw import parse_raw_records
 from tierd.storage.records import Record, encode_records
 
 T0 = 1_700_000_000_000
@@ -33,9 +33,9 @@ def batches(draw: st.DrawFn) -> list[Record]:
 def test_they_are_found_and_copied(made: list[Record], dice: Random, share: float, shift_ms: int) -> None:
     payload = encode_records(made, 0, T0)
     numbers = [number for number in range(len(made)) if dice.random() < share]
-    everything = raw_records(payload, len(made), "")
-    kept = kept_at(payload, len(made), numbers, "")
-    assert kept == Kept.of([everything[number] for number in numbers])
+    everything = parse_raw_records(payload, len(made), "")
+    kept = locate_retained_records(payload, len(made), numbers, "")
+    assert kept == RetainedRecords.of([everything[number] for number in numbers])
     wanted = [made[number] for number in numbers]
     assert kept.copy(payload) == encode_records(wanted, 0, T0)
     assert kept.copy(payload, shift_ms=shift_ms) == encode_records(wanted, 0, T0 - shift_ms)
@@ -48,7 +48,7 @@ def test_damage_is_corrupt_or_does_no_harm(size: int) -> None:
     numbers = list(range(0, 60, 3))
     for broken in mutations(encode_records(made, 0, T0), 1500):
         try:
-            kept = kept_at(broken, 60, numbers, "here")
+            kept = locate_retained_records(broken, 60, numbers, "here")
         except CorruptFile:
             continue
         assert len(kept.times) == len(numbers)

@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 
 from kit.formats import mutations
 from tierd.base.errors import CorruptFile
-from tierd.storage.compaction.keys import quick_keys
-from tierd.storage.compaction.raw import raw_records, records_at
+from tierd.storage.compaction.keys import extract_keys
+from tierd.storage.compaction.raw import parse_raw_records, records_at
 from tierd.storage.records import Record, encode_records
 
 T0 = 1_700_000_000_000
@@ -34,7 +34,7 @@ def batches(draw: st.DrawFn) -> list[Record]:
 @given(batches())
 def test_keys_of_runs(made: list[Record]) -> None:
     payload = encode_records(made, 0, T0)
-    keys = quick_keys(payload, len(made))
+    keys = extract_keys(payload, len(made))
     assert (keys is None) == any(record.key is None for record in made)
     if keys is not None:
         assert keys.found == [record.key for record in made]
@@ -46,22 +46,22 @@ def test_keys_of_runs(made: list[Record]) -> None:
 def test_offset_deltas_become_wider(count: int) -> None:
     made = [Record(i, T0, b"%08d" % i, b"v", ()) for i in range(count)]
     payload = encode_records(made, 0, T0)
-    keys = quick_keys(payload, count)
+    keys = extract_keys(payload, count)
     if count > 8192:
         assert keys is None
     else:
         assert keys is not None
         assert keys.dense
         assert keys.found == [record.key for record in made]
-    assert quick_keys(payload, count - 1) is None
-    assert quick_keys(payload, count + 1) is None
+    assert extract_keys(payload, count - 1) is None
+    assert extract_keys(payload, count + 1) is None
 
 
 def test_offset_deltas_that_do_not_count_up_by_one() -> None:
     for wrong in (5, 40, 70, 100, 139):
         made = [Record(i, T0, b"key", b"v", ()) for i in range(140)]
         made[wrong].offset = 3
-        keys = quick_keys(encode_records(made, 0, T0), len(made))
+        keys = extract_keys(encode_records(made, 0, T0), len(made))
         assert keys is not None
         assert not keys.dense
 
@@ -71,11 +71,11 @@ def test_damaged_batches_are_left_or_read_alike() -> None:
     made = [Record(i, T0 + dice.randrange(200), dice.randbytes(6), dice.randbytes(i // 30), ()) for i in range(90)]
     payload = encode_records(made, 0, T0)
     for broken in mutations(payload, 3000):
-        keys = quick_keys(broken, len(made))
+        keys = extract_keys(broken, len(made))
         if keys is None:
             continue
         try:
-            thorough = raw_records(broken, len(made), "here")
+            thorough = parse_raw_records(broken, len(made), "here")
         except CorruptFile:
             continue  # of times the quick look sees where they end, and no more
         assert keys.found == [record[2] for record in thorough]
@@ -86,7 +86,7 @@ def test_damaged_batches_are_left_or_read_alike() -> None:
 def test_some_of_the_records() -> None:
     made = [Record(i, T0 + i, b"k" * i, bytes(i * i), ()) for i in range(100)]
     payload = encode_records(made, 0, T0)
-    everything = raw_records(payload, 100, "")
+    everything = parse_raw_records(payload, 100, "")
     for numbers in ([], [0], [99], [1, 2, 50], list(range(100)), list(range(0, 100, 7))):
         assert records_at(payload, numbers, "") == [everything[number] for number in numbers]
     with pytest.raises(CorruptFile):

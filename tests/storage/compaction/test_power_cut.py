@@ -12,7 +12,7 @@ from kit.compaction import COMPACTED, clean, flush
 from kit.keyed import History
 from kit.logs import TP, Place, by_time
 from kit.model_disk import ModelDisk, PowerCut
-from tierd.storage.batch import walk
+from tierd.storage.batch import iter_batches
 from tierd.storage.index import parse_index
 from tierd.storage.log import Log
 from tierd.storage.records import iter_records
@@ -75,7 +75,7 @@ def check_indexes(directory: Path, stop: int) -> None:
     """Below *stop*, whatever an index says is so in its log, and a `.txnindex` has markers of its segment alone."""
     for path in sorted(path for path in directory.glob("*.log") if int(path.stem) < stop):
         base, raw = int(path.stem), path.read_bytes()
-        found = {position: header for position, header in walk(raw)}
+        found = {position: header for position, header in iter_batches(raw)}
         for entry in parse_index(path.with_suffix(".index").read_bytes(), base, path.name):
             assert found[entry.position].last_offset == entry.offset, path.name
         times = parse_time_index(path.with_suffix(".timeindex").read_bytes(), base, path.name)

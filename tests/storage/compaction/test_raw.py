@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 from kit.formats import mutations
 from tierd.base.errors import CorruptFile
 from tierd.storage.batch import encode_batch, parse_header
-from tierd.storage.compaction.kept import Kept
-from tierd.storage.compaction.raw import plain_payload, raw_records
+from tierd.storage.compaction.kept import RetainedRecords
+from tierd.storage.compaction.raw import decompress_payload, parse_raw_records
 from tierd.storage.compression import Codec
 from tierd.storage.header import HEADER_BYTES
 from tierd.storage.records import Record, encode_records, iter_records
@@ -31,12 +31,12 @@ def rows(draw: st.DrawFn) -> list[Record]:
 def test_records_are_found_and_copied(made: list[Record], codec: Codec, shift_ms: int) -> None:
     batch = encode_batch(made, base_offset=0, codec=codec)
     header = parse_header(batch)
-    payload = plain_payload(memoryview(batch), header, "")
-    found = raw_records(payload, header.count, "")
+    payload = decompress_payload(memoryview(batch), header, "")
+    found = parse_raw_records(payload, header.count, "")
     assert [(one[0], header.base_timestamp_ms + one[1], one[2], one[3]) for one in found] == [
         (record.offset, record.timestamp_ms, record.key, record.value is not None) for record in made
     ]
-    kept, wanted = Kept.of(found[::2]), made[::2]
+    kept, wanted = RetainedRecords.of(found[::2]), made[::2]
     assert kept.copy(payload) == encode_records(wanted, 0, header.base_timestamp_ms)
     shifted = kept.copy(payload, shift_ms=shift_ms)
     assert shifted == encode_records(wanted, 0, header.base_timestamp_ms - shift_ms)
@@ -51,7 +51,7 @@ def test_damaged_records_are_corrupt_or_read_alike() -> None:
     header = parse_header(encode_batch(made, base_offset=0))
     for broken in mutations(payload, 3000):
         try:
-            found = raw_records(broken, header.count, "here")
+            found = parse_raw_records(broken, header.count, "here")
         except CorruptFile:
             continue
         header.size_bytes, header.base_timestamp_ms = HEADER_BYTES + len(broken), 0
@@ -65,4 +65,4 @@ def test_damaged_records_are_corrupt_or_read_alike() -> None:
 @pytest.mark.parametrize("payload", [b"", b"\x02", b"\x80" * 20, b"\x0e\x00" + b"\xff" * 12])
 def test_cut_records_are_corrupt(payload: bytes) -> None:
     with pytest.raises(CorruptFile):
-        raw_records(payload, 1, "here")
+        parse_raw_records(payload, 1, "here")

@@ -22,7 +22,7 @@ from tierd.storage.disk import PosixDisk
 from tierd.storage.header import TRANSACTIONAL
 from tierd.storage.log import Log
 from tierd.storage.records import Record
-from tierd.storage.setaside import TXN_LISTED
+from tierd.storage.setaside import TXN_INVENTORY_DIRECTORY
 
 DAY_MS = 86_400_000
 Row = tuple[str | None, str | None]
@@ -212,7 +212,7 @@ def lose_the_index_of_an_abort(writer: Writer, *, listed: bool) -> None:
     (index,) = writer.log.directory.glob("*.txnindex")
     index.unlink()
     if not listed:
-        shutil.rmtree(writer.place.set_aside.parent / TXN_LISTED)
+        shutil.rmtree(writer.place.set_aside.parent / TXN_INVENTORY_DIRECTORY)
     writer.directory = writer.place.open()
     writer.log = writer.directory.logs[TP]
     writer.log.begin(1, 0)

@@ -10,7 +10,7 @@ import pytest
 from kit.compaction import COMPACTED, clean, plan, run_job
 from kit.keyed import History
 from kit.logs import TP, Place, by_time, log_bytes, slice_bytes
-from tierd.storage.batch import walk
+from tierd.storage.batch import iter_batches
 from tierd.storage.compaction.job import CleanedGroup, CleanReport
 from tierd.storage.directory import LogDirectory
 from tierd.storage.errors import StorageFailed
@@ -58,7 +58,7 @@ def test_every_offset_is_answered_between_any_two_swaps(tmp_path: Path) -> None:
         assert log.compaction.swap_in(group)
         history.write(log, 1, roll=0)
         for offset in range(log.log_end):
-            header = next(iter(walk(slice_bytes(log, offset, 1))))[1]
+            header = next(iter(iter_batches(slice_bytes(log, offset, 1))))[1]
             assert header.last_offset >= offset
         for record in history.committed[-3:]:
             found = by_time(log, record.timestamp_ms)

@@ -16,7 +16,7 @@ import pytest
 from kit.golden import golden
 from kit.logs import Place, by_time, largest_timestamp, log_bytes, slice_bytes
 from tierd.base.ids import TopicPartition
-from tierd.storage.batch import walk
+from tierd.storage.batch import iter_batches
 from tierd.storage.directory import LogDirectory
 from tierd.storage.errors import OffsetOutOfRange
 from tierd.storage.log import Log
@@ -86,7 +86,7 @@ def fetch_differs(log: Log, row: Row, known: set[tuple[int, int]]) -> str | None
 
 
 def aborted_differ(row: Row, got: list[tuple[int, int]], known: set[tuple[int, int]], raw: bytes) -> str | None:
-    last = max(header.last_offset for _, header in walk(raw))
+    last = max(header.last_offset for _, header in iter_batches(raw))
     want = [tuple(pair) for pair in row["aborted"] or []]
     missing = [pair for pair in want if pair[1] <= last and pair not in got]
     strange = [pair for pair in got if pair not in known]

@@ -11,7 +11,7 @@ from kit.compaction import flush
 from kit.logs import SMALL, T0, TOPIC_ID, TP, Place, batch, copy_recording, log_bytes
 from tierd.base.errors import StartRefused
 from tierd.storage.dirlock import DirectoryLock
-from tierd.storage.progress import Progress
+from tierd.storage.progress import LoadProgress
 
 
 def test_one_process_at_a_time(tmp_path: Path) -> None:
@@ -201,11 +201,11 @@ def test_strange_folders_are_left_alone(tmp_path: Path) -> None:
 def test_progress_is_told(tmp_path: Path) -> None:
     place = Place(tmp_path)
     copy_recording("final", place.data)
-    told: list[Progress] = []
+    told: list[LoadProgress] = []
     directory = place.open(on_progress=told.append)
     assert {(one.directory, one.logs) for one in told} == {(place.data, 18)}
     assert [one.logs_left for one in told] == sorted((one.logs_left for one in told), reverse=True)
-    assert told[-1] == Progress(place.data, 18, 0, 0, 0)
+    assert told[-1] == LoadProgress(place.data, 18, 0, 0, 0)
     directory.close(clean=False)
 
 

@@ -8,12 +8,12 @@ import pytest
 
 from kit.clock import FakeClock
 from kit.logs import TP
-from tierd.base.disk import publish
+from tierd.base.disk import write_atomically
 from tierd.base.errors import DiskFull
 from tierd.storage.disk import PosixDisk
 from tierd.storage.fdcache import FdCache
 from tierd.storage.reserve import DiskReserve
-from tierd.storage.setaside import SetAside
+from tierd.storage.setaside import Quarantine
 
 DISK = PosixDisk()
 
@@ -34,7 +34,7 @@ def test_files(tmp_path: Path) -> None:
     file.close()
     DISK.set_mtime(path, 1_700_000_000_123)
     assert path.stat().st_mtime_ns == 1_700_000_000_123_000_000
-    publish(DISK, path, b"new")
+    write_atomically(DISK, path, b"new")
     assert path.read_bytes() == b"new"
     DISK.fsync_file(path)
     DISK.link_new(path, tmp_path / "link")
@@ -124,7 +124,7 @@ def test_reader_and_writer_share_a_descriptor(tmp_path: Path) -> None:
 
 
 def test_bytes_are_set_aside_under_names_of_their_own(tmp_path: Path) -> None:
-    aside = SetAside(tmp_path / "aside", DISK)
+    aside = Quarantine(tmp_path / "aside", DISK)
     path = tmp_path / "0.log"
     path.write_bytes(b"good" + bytes(3_000_000) + b"bad")
     first = aside.cut(TP, path, 4, path.stat().st_size)
@@ -148,7 +148,7 @@ def test_setting_aside_across_file_systems(tmp_path: Path, monkeypatch: pytest.M
         raise OSError(errno.EXDEV, "another file system")
 
     monkeypatch.setattr(os, "replace", replace)
-    moved = SetAside(tmp_path / "aside", DISK).move(TP, path)
+    moved = Quarantine(tmp_path / "aside", DISK).move(TP, path)
     assert moved.read_bytes() == b"data"
     assert not path.exists()
 

@@ -8,7 +8,7 @@ import pytest
 from kit.clock import FakeClock
 from kit.failing_disk import FailingDisk
 from tierd.base.ids import TopicPartition
-from tierd.storage.doomed import Doomed, Leaving
+from tierd.storage.doomed import PartitionDeleter, PendingDeletion
 
 PARTS = [TopicPartition("t", number) for number in range(3)]
 
@@ -19,18 +19,18 @@ def disk() -> FailingDisk:
 
 
 @pytest.fixture
-def doomed(tmp_path: Path, disk: FailingDisk) -> Doomed:
+def doomed(tmp_path: Path, disk: FailingDisk) -> PartitionDeleter:
     for part in PARTS:
         (tmp_path / str(part)).mkdir()
         (tmp_path / str(part) / "file").touch()
-    return Doomed(tmp_path, disk, FakeClock())
+    return PartitionDeleter(tmp_path, disk, FakeClock())
 
 
-def leaving(delay_ms: int = 0) -> list[Leaving]:
-    return [Leaving(part, str(part), delay_ms) for part in PARTS]
+def leaving(delay_ms: int = 0) -> list[PendingDeletion]:
+    return [PendingDeletion(part, str(part), delay_ms) for part in PARTS]
 
 
-def test_many_leave_and_are_purged_in_their_time(tmp_path: Path, doomed: Doomed) -> None:
+def test_many_leave_and_are_purged_in_their_time(tmp_path: Path, doomed: PartitionDeleter) -> None:
     assert doomed.doom_all(leaving(delay_ms=10)) == {}
     assert len(list(tmp_path.glob("t-?.*-delete"))) == len(list(tmp_path.iterdir())) == 3
     assert doomed.purge() == 0
@@ -39,7 +39,7 @@ def test_many_leave_and_are_purged_in_their_time(tmp_path: Path, doomed: Doomed)
     assert list(tmp_path.iterdir()) == []
 
 
-def test_folders_in_one_go_with_it(tmp_path: Path, doomed: Doomed) -> None:
+def test_folders_in_one_go_with_it(tmp_path: Path, doomed: PartitionDeleter) -> None:
     (tmp_path / "t-0" / "backup" / "older").mkdir(parents=True)
     (tmp_path / "t-0" / "backup" / "file").touch()
     (tmp_path / "kept").mkdir()
@@ -51,7 +51,9 @@ def test_folders_in_one_go_with_it(tmp_path: Path, doomed: Doomed) -> None:
     assert (tmp_path / "kept" / "file").exists()
 
 
-def test_one_that_cannot_be_renamed_does_not_keep_the_others(tmp_path: Path, disk: FailingDisk, doomed: Doomed) -> None:
+def test_one_that_cannot_be_renamed_does_not_keep_the_others(
+    tmp_path: Path, disk: FailingDisk, doomed: PartitionDeleter
+) -> None:
     disk.fail(errno.EIO, "replace", below=tmp_path / "t-1")
     failed = doomed.doom_all(leaving())
     assert list(failed) == [PARTS[1]]
@@ -59,6 +61,8 @@ def test_one_that_cannot_be_renamed_does_not_keep_the_others(tmp_path: Path, dis
     assert len(list(tmp_path.glob("*-delete"))) == 2
 
 
-def test_without_the_fsync_none_is_known_to_be_gone(tmp_path: Path, disk: FailingDisk, doomed: Doomed) -> None:
+def test_without_the_fsync_none_is_known_to_be_gone(
+    tmp_path: Path, disk: FailingDisk, doomed: PartitionDeleter
+) -> None:
     disk.fail(errno.EIO, "fsync_dir", below=tmp_path)
     assert sorted(doomed.doom_all(leaving())) == PARTS

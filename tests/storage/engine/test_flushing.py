@@ -11,7 +11,7 @@ from kit.failing_disk import FailingDisk
 from kit.logs import SMALL, T0, TP, Opened, Place, batch, fill, log_bytes
 from kit.model_disk import ModelDisk
 from tierd.base.errors import DiskFull
-from tierd.storage.errors import FlushPutOff, StorageFailed
+from tierd.storage.errors import FlushDeferred, StorageFailed
 
 
 def test_flushing_moves_the_recovery_point(opened: Opened) -> None:
@@ -69,7 +69,7 @@ def test_a_flush_without_descriptors_is_only_put_off(tmp_path: Path, code: int) 
     job = log.unflushed(active=True)
     assert job is not None
     disk.fail(code, "fsync_file", below=tmp_path)
-    with pytest.raises(FlushPutOff):
+    with pytest.raises(FlushDeferred):
         job.run()
     log.flushed(job)
     assert log.failed is None

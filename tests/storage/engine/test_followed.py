@@ -12,10 +12,10 @@ from kit.followed import Beside
 from kit.logs import T0, Opened, Place, batch, by_time, fill, largest_timestamp, slice_bytes
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
-from tierd.base.spans import Awaited
-from tierd.storage.batch import walk
+from tierd.base.spans import PendingGap
+from tierd.storage.batch import iter_batches
 from tierd.storage.errors import OffsetOutOfRange, ReadFailed, ReadOnly
-from tierd.storage.followed import InBucket
+from tierd.storage.followed import RemoteLogState
 from tierd.storage.header import TRANSACTIONAL
 from tierd.storage.log import Log
 from tierd.storage.metadata import encode_partition_metadata
@@ -72,7 +72,7 @@ def test_what_lies_beyond_the_high_watermark_is_not_there(beside: Beside) -> Non
     for end in (7, 8, 20, 46, 60):
         beside.catch_up(end=end)
         got = b"".join(_all(beside.log))
-        assert [header.next_offset for _, header in walk(got)][-1] == end - end % 2
+        assert [header.next_offset for _, header in iter_batches(got)][-1] == end - end % 2
         with pytest.raises(OffsetOutOfRange):
             beside.log.read(end + 1, 100, committed=False)
 
@@ -81,7 +81,7 @@ def _all(log: Log) -> Iterator[bytes]:
     offset = log.local_start
     while data := slice_bytes(log, offset, 900) if offset < log.log_end else b"":
         yield data
-        *_, (_, last) = walk(data)
+        *_, (_, last) = iter_batches(data)
         offset = last.next_offset
 
 
@@ -206,7 +206,7 @@ def test_offsets_that_another_has_yet_to_copy_are_waited_for(beside: Beside) -> 
 
 def test_readers_wait_before_a_hole_that_may_still_be_filled(beside: Beside) -> None:
     log = beside.log
-    log.archived(InBucket(0, 90, 90, awaited=(Awaited(30, 50, stable_to=25),)))
+    log.archived(RemoteLogState(0, 90, 90, awaited=(PendingGap(30, 50, stable_to=25),)))
     assert [log.remote_end(offset, committed=False) for offset in (0, 40, 50)] == [30, 30, 90]
     assert [log.remote_end(offset, committed=True) for offset in (0, 27, 50)] == [25, 25, 90]
 

@@ -11,7 +11,7 @@ from tierd.storage.epochs import encode_epochs
 from tierd.storage.log import Log
 from tierd.storage.names import LEADER_EPOCH_CHECKPOINT, Suffix, segment_file
 from tierd.storage.snapshot import ProducerEntry, encode_snapshot, parse_snapshot
-from tierd.storage.view import Seed
+from tierd.storage.view import LogSeed
 
 TIERED = replace(SMALL, remote_storage_enable=True, file_delete_delay_ms=0)
 
@@ -82,7 +82,7 @@ def test_a_crash_before_the_judgement_puts_it_off(tmp_path: Path) -> None:
     assert place.open().logs[TP].judge_gaps(0, gap[1]) == (gap,)
 
 
-def evicted(root: Path) -> tuple[Place, Seed, int]:
+def evicted(root: Path) -> tuple[Place, LogSeed, int]:
     """Producer 5 wrote only what is in the bucket by now, in epochs 0 and 3; producer 6 wrote what is left.
 
     The disk has neither snapshot nor epoch file.
@@ -103,7 +103,7 @@ def evicted(root: Path) -> tuple[Place, Seed, int]:
     job.run()
     log.flushed(job)
     folder = place.data / f"{TP}"
-    seed = Seed((folder / segment_file(at, Suffix.SNAPSHOT)).read_bytes(), encode_epochs(list(log.epochs)))
+    seed = LogSeed((folder / segment_file(at, Suffix.SNAPSHOT)).read_bytes(), encode_epochs(list(log.epochs)))
     assert log.evict(at) == at
     directory.purge()
     directory.close(clean=True)
@@ -153,7 +153,7 @@ def test_a_seed_within_the_local_log_is_replayed_from_its_place(tmp_path: Path) 
         coordinator_epoch=None,
         txn_first_offset=None,
     )
-    log.recall(Seed(encode_snapshot([told]), b"0\n2\n0 0\n3 60\n"), second)
+    log.recall(LogSeed(encode_snapshot([told]), b"0\n2\n0 0\n3 60\n"), second)
     log.begin(4, 0)
     assert log.append(batch(3, size=100, producer=(6, 0, 93)), now_ms=T0).duplicate
     snapshots = sorted(path.name for path in log.directory.glob("*.snapshot"))

@@ -9,7 +9,7 @@ import pytest
 from kit.golden import golden
 from kit.legacy import GZIP, NONE, message_set, numbered, write_partition
 from kit.logs import SMALL, T0, TOPIC_ID, TP, Place, batch, by_time, log_bytes, slice_bytes
-from tierd.storage.batch import walk
+from tierd.storage.batch import iter_batches
 from tierd.storage.dump import dump_file
 from tierd.storage.names import CLEAN_SHUTDOWN, RECOVERY_POINT_CHECKPOINT
 from tierd.storage.records import iter_records
@@ -36,7 +36,7 @@ def test_directory_of_kafka_2_8_gives_kafkas_answers(tmp_path, removed):
             found = by_time(log, at_ms)
             assert (-1 if found is None else found.offset) == offset, (name, at_ms)
         for offset, *_ in records:
-            ((_, header),) = walk(slice_bytes(log, offset, 1))
+            ((_, header),) = iter_batches(slice_bytes(log, offset, 1))
             assert header.base_offset <= offset <= header.last_offset
         source = sorted((golden("legacy") / "data" / str(name)).glob("*.log"))
         assert log_bytes(log) == b"".join(path.read_bytes() for path in source)

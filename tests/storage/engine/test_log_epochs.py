@@ -10,7 +10,7 @@ from tierd.storage.batch import parse_header
 from tierd.storage.errors import EpochRefused, StorageFailed
 from tierd.storage.log import Log
 from tierd.storage.snapshot import encode_snapshot
-from tierd.storage.view import Seed
+from tierd.storage.view import LogSeed
 
 
 def test_epochs_only_rise(log: Log) -> None:
@@ -35,7 +35,7 @@ def test_nothing_is_appended_before_an_epoch_begins(opened: Opened) -> None:
 def test_a_disk_behind_the_bucket_goes_on_above_it(opened: Opened) -> None:
     fill(opened.log, 30)
     producers = encode_snapshot([])
-    opened.log.begin(6, 100, Seed(producers, b"0\n2\n0 0\n5 70\n"))
+    opened.log.begin(6, 100, LogSeed(producers, b"0\n2\n0 0\n5 70\n"))
     log = opened.log
     assert (log.log_start, log.local_start, log.log_end, log.recovery_point) == (0, 100, 100, 100)
     assert [(entry.epoch, entry.start_offset) for entry in log.epochs] == [(0, 0), (5, 70), (6, 100)]
@@ -60,7 +60,7 @@ def test_a_log_that_never_had_a_record_is_nothing_to_set_aside(tmp_path: Path, p
         log = directory.logs[TP]
     stranger = log.directory / f"{0:020d}.txnindex"
     stranger.write_bytes(b"somebody wrote this")
-    log.begin(6, 100, Seed(encode_snapshot([]), b"0\n1\n5 70\n"))
+    log.begin(6, 100, LogSeed(encode_snapshot([]), b"0\n1\n5 70\n"))
     assert (log.log_start, log.local_start, log.log_end) == (0, 100, 100)
     assert place.set_aside_files() == [stranger.name]
     assert [path.name for path in log.directory.glob("*.log")] == [f"{100:020d}.log"]

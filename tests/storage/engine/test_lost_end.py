@@ -5,11 +5,11 @@ import os
 import pytest
 
 from kit.logs import T0, TP, Place, batch, fill
-from tierd.storage.batch import walk
+from tierd.storage.batch import iter_batches
 from tierd.storage.snapshot import encode_snapshot
-from tierd.storage.view import Seed
+from tierd.storage.view import LogSeed
 
-SEED = Seed(encode_snapshot([]), b"0\n1\n0 0\n")
+SEED = LogSeed(encode_snapshot([]), b"0\n1\n0 0\n")
 
 
 def stopped_log(tmp_path, *, clean):
@@ -20,7 +20,7 @@ def stopped_log(tmp_path, *, clean):
     fill(log, 5)
     directory.close(clean=clean)
     (path,) = log.directory.glob("*.log")
-    return place, path, [position for position, _ in walk(path.read_bytes())]
+    return place, path, [position for position, _ in iter_batches(path.read_bytes())]
 
 
 def resume(place, *args, **kwargs):

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from kit.logs import SMALL, T0, TP, Place, batch, slice_bytes
-from tierd.storage.batch import ControlType, parse_control, walk
+from tierd.storage.batch import ControlType, iter_batches, parse_control
 from tierd.storage.log import Log
 from tierd.storage.names import CLEAN_SHUTDOWN, RECOVERY_POINT_CHECKPOINT, Suffix, segment_file
 from tierd.storage.records import iter_records
@@ -37,7 +37,7 @@ def seen(log: Log, offset: int) -> set[int]:
         ahead = sorted((one.first_offset, one.producer_id) for one in found.aborted)
         aborted: set[int] = set()
         raw = slice_bytes(log, offset, committed=True)
-        for position, header in walk(raw):
+        for position, header in iter_batches(raw):
             while ahead and ahead[0][0] <= header.last_offset:
                 aborted.add(ahead.pop(0)[1])
             if header.control:
@@ -66,7 +66,7 @@ def broken(place: Place, first_commits: bool) -> tuple[Log, dict[str, int]]:
     (place.data / RECOVERY_POINT_CHECKPOINT).unlink(missing_ok=True)
     path = log.directory / segment_file(0, Suffix.LOG)
     raw = bytearray(path.read_bytes())
-    raw[next(position for position, header in walk(raw) if header.base_offset == at["lost"]) + 70] ^= 1
+    raw[next(position for position, header in iter_batches(raw) if header.base_offset == at["lost"]) + 70] ^= 1
     path.write_bytes(raw)
     opened = place.open().logs[TP]
     opened.begin(1, 0)
@@ -83,7 +83,7 @@ def test_what_was_open_before_a_loss_ends_with_it(first_commits: bool, tmp_path:
 
 def test_no_answer_goes_over_a_loss(tmp_path: Path) -> None:
     log, at = broken(Place(tmp_path, SMALL), False)
-    assert [header.base_offset for _, header in walk(slice_bytes(log, 0))] == [at["before"], at["first"]]
+    assert [header.base_offset for _, header in iter_batches(slice_bytes(log, 0))] == [at["before"], at["first"]]
     found = log.read(at["lost"], 1 << 20, committed=True)
     found.release()
     assert found.aborted == ()
@@ -102,7 +102,7 @@ def test_a_loss_at_the_end_leaves_nothing_of_what_lay_behind_it(tmp_path: Path) 
     (place.data / RECOVERY_POINT_CHECKPOINT).unlink(missing_ok=True)
     path = log.directory / segment_file(0, Suffix.LOG)
     raw = bytearray(path.read_bytes())
-    raw[next(position for position, header in walk(raw) if header.base_offset == lost) + 70] ^= 1
+    raw[next(position for position, header in iter_batches(raw) if header.base_offset == lost) + 70] ^= 1
     path.write_bytes(raw)
     again = place.open().logs[TP]
     again.begin(1, 0)
@@ -143,7 +143,7 @@ def test_a_log_that_has_lost_its_end_says_so(clean: bool, tmp_path: Path, caplog
         plain(log)
     directory.close(clean=True)
     path = log.directory / segment_file(0, Suffix.LOG)
-    os.truncate(path, list(walk(path.read_bytes()))[2][0])
+    os.truncate(path, list(iter_batches(path.read_bytes()))[2][0])
     if not clean:
         (place.data / CLEAN_SHUTDOWN).unlink()
     assert place.open().logs[TP].log_end == 2

@@ -13,7 +13,7 @@ from kit.remote_log import FAR, PART, RemoteLog, indexed, reader_of, run
 from kit.restoring import Restoring
 from tierd.config.topic import DAY_MS
 from tierd.storage import hidden_timestamps
-from tierd.storage.batch import check_crc, encode_batch, parse_header, walk
+from tierd.storage.batch import check_crc, encode_batch, iter_batches, parse_header
 from tierd.storage.errors import InvalidTimestamp
 from tierd.storage.records import Record
 
@@ -106,7 +106,7 @@ def remote_log(batches):
     log = RemoteLog()
     for base, raw in segments_of(batches).items():
         segment = log.add(raw, base, base + SEGMENT_RECORDS, indexed(raw, base, 100))
-        header_ms = max(header.max_timestamp_ms for _, header in walk(raw))
+        header_ms = max(header.max_timestamp_ms for _, header in iter_batches(raw))
         log.rows.segments[-1] = replace(
             segment, largest_timestamp_ms=header_ms if header_ms >= 0 else None, append_ms=ASCENDING[-1]
         )

@@ -10,7 +10,7 @@ from hypothesis.stateful import precondition, rule
 from kit.log_machine import BOUNDED, PART, CompactedModel, LogModel, until_the_power_goes
 from kit.log_model import client_batch
 from kit.logs import T0, slice_bytes
-from tierd.storage.batch import ControlType, encode_control_batch, parse_control, walk
+from tierd.storage.batch import ControlType, encode_control_batch, iter_batches, parse_control
 from tierd.storage.records import Record, iter_records
 from tierd.storage.view import AbortedTxn
 
@@ -103,7 +103,7 @@ def shown(raw: bytes, aborted: tuple[AbortedTxn, ...]) -> tuple[list[Record], in
     hidden: set[int] = set()
     seen: list[Record] = []
     first = stop = -1
-    for position, header in walk(raw):
+    for position, header in iter_batches(raw):
         first, stop = (header.base_offset if first < 0 else first), header.next_offset
         while ahead and ahead[-1].first_offset <= header.last_offset:
             hidden.add(ahead.pop().producer_id)

@@ -10,7 +10,7 @@ from kit.logs import SMALL, T0, TP, Place, batch, log_bytes, slice_bytes
 from tierd.base.errors import CorruptFile, DiskFull
 from tierd.storage.directory import LogDirectory
 from tierd.storage.disk import PosixDisk, PosixFile
-from tierd.storage.folder_copy import CopyStopped, FolderCopy
+from tierd.storage.folder_copy import CopyStopped, PartitionCopy
 from tierd.storage.health import DirectoryHealth
 from tierd.storage.log import Log
 
@@ -35,7 +35,7 @@ def fill(log: Log, count: int, producer: int | None = None) -> None:
         log.append(batch(3, size=200, producer=who), now_ms=T0)
 
 
-def move(log: Log, source: LogDirectory, target: LogDirectory, between: int = 0) -> FolderCopy:
+def move(log: Log, source: LogDirectory, target: LogDirectory, between: int = 0) -> PartitionCopy:
     """As the broker does it; *between* batches come while the copy is made."""
     copy = target.copy_of(log, source)
     copy.begin()
@@ -187,7 +187,7 @@ def test_a_segment_that_is_cut_while_it_is_copied_comes_as_it_is_then(tmp_path: 
     active.write_bytes(b"y" * 100)
     disk = _CutsOnOpening()
     disk.source = first
-    copy = FolderCopy(source, target, disk, DirectoryHealth(tmp_path), 0)
+    copy = PartitionCopy(source, target, disk, DirectoryHealth(tmp_path), 0)
     copy.begin()
     copy.round(active.name, 100)
     copy.round(active.name, 100)

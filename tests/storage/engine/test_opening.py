@@ -7,11 +7,11 @@ import pytest
 
 from kit.logs import SMALL, T0, TOPIC_ID, TP, Place, batch
 from tierd.base.ids import TopicPartition
-from tierd.storage.batch import patch
+from tierd.storage.batch import assign_offset_and_epoch
 from tierd.storage.checkpoints import encode_checkpoint
 from tierd.storage.directory import LogDirectory
 from tierd.storage.names import RECOVERY_POINT_CHECKPOINT, Suffix, segment_file
-from tierd.storage.progress import OpeningStopped, Progress
+from tierd.storage.progress import LoadCancelled, LoadProgress
 from tierd.storage.snapshot import encode_snapshot
 from tierd.storage.timeindex import encode_time_entry
 
@@ -25,7 +25,7 @@ def read_bytes() -> int:
     return int(Path("/proc/self/io").read_text().split("rchar: ")[1].split()[0])
 
 
-def opened(place: Place, told: list[Progress] | None = None) -> LogDirectory:
+def opened(place: Place, told: list[LoadProgress] | None = None) -> LogDirectory:
     return place.open(settings=SMALL, on_progress=(told if told is not None else []).append)
 
 
@@ -41,7 +41,7 @@ def many(root: Path, count: int) -> Place:
     for suffix in (Suffix.LOG, Suffix.INDEX, Suffix.TIME_INDEX):
         (folder / segment_file(0, suffix)).unlink()
     for base in range(count):
-        patch(raw, 0, base, 0)
+        assign_offset_and_epoch(raw, 0, base, 0)
         (folder / segment_file(base, Suffix.LOG)).write_bytes(raw)
         (folder / segment_file(base, Suffix.INDEX)).write_bytes(b"")
         (folder / segment_file(base, Suffix.TIME_INDEX)).write_bytes(encode_time_entry(T0, base, base))
@@ -55,7 +55,7 @@ def test_a_start_reads_what_the_recovery_point_demands(tmp_path: Path) -> None:
     place = many(tmp_path, MANY)
     segment_bytes = (place.data / f"{TP}" / segment_file(0, Suffix.LOG)).stat().st_size
     (place.data / RECOVERY_POINT_CHECKPOINT).write_bytes(encode_checkpoint({TP: MANY - 10}))
-    told: list[Progress] = []
+    told: list[LoadProgress] = []
     before = read_bytes()
     directory = opened(place, told)
     used = read_bytes() - before
@@ -63,7 +63,7 @@ def test_a_start_reads_what_the_recovery_point_demands(tmp_path: Path) -> None:
     assert (log.log_end, log.recovery_point, len(log.closed())) == (MANY, MANY - 10, MANY)
     assert used < 10 * segment_bytes + 4096
     assert told[0].segments_left == 11  # the active one, too
-    assert told[-1] == Progress(place.data, 1, 0, 0, 0)
+    assert told[-1] == LoadProgress(place.data, 1, 0, 0, 0)
 
     before = read_bytes()
     assert log.view().closed[0].largest_timestamp_ms == T0
@@ -81,7 +81,7 @@ def test_without_a_checkpoint_everything_is_read_once(tmp_path: Path) -> None:
     place = many(tmp_path, 500)
     (place.data / RECOVERY_POINT_CHECKPOINT).unlink()
     total = sum(path.stat().st_size for path in (place.data / f"{TP}").glob("*.log"))
-    told: list[Progress] = []
+    told: list[LoadProgress] = []
     before = read_bytes()
     directory = opened(place, told)
     used = read_bytes() - before
@@ -90,7 +90,7 @@ def test_without_a_checkpoint_everything_is_read_once(tmp_path: Path) -> None:
     left = [one.bytes_left for one in told]
     assert left == sorted(left, reverse=True)
     assert total - told[0].bytes_left < 1000
-    assert told[-1] == Progress(place.data, 1, 0, 0, 0)
+    assert told[-1] == LoadProgress(place.data, 1, 0, 0, 0)
     directory.close(clean=False)
 
 
@@ -131,11 +131,11 @@ def test_logs_are_opened_side_by_side(tmp_path: Path) -> None:
 def test_opening_can_be_stopped(tmp_path: Path) -> None:
     place = several(tmp_path)
 
-    def stop(progress: Progress) -> None:
+    def stop(progress: LoadProgress) -> None:
         if progress.segments_left < progress.logs * 3:
-            raise OpeningStopped
+            raise LoadCancelled
 
-    with pytest.raises(OpeningStopped):
+    with pytest.raises(LoadCancelled):
         place.open(settings=SMALL, on_progress=stop)
     assert not [thread for thread in threading.enumerate() if thread.name.startswith("open")]
     directory = opened(place)  # nothing is locked any more, nothing is lost

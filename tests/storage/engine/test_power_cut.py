@@ -13,10 +13,10 @@ import pytest
 
 from kit.logs import SMALL, T0, TP, Place, batch, log_bytes
 from kit.model_disk import ModelDisk, PowerCut
-from tierd.storage.batch import parse_header, walk
+from tierd.storage.batch import iter_batches, parse_header
 from tierd.storage.log import Log
 from tierd.storage.snapshot import encode_snapshot
-from tierd.storage.view import Seed
+from tierd.storage.view import LogSeed
 
 pytestmark = pytest.mark.slow
 
@@ -88,7 +88,7 @@ def check(place: Place, promise: Promise, *, survives: bool) -> None:
     assert log.log_end >= must_be_there
     assert log.log_start >= promise.log_start
     at = log.local_start
-    for _, header in walk(log_bytes(log)):
+    for _, header in iter_batches(log_bytes(log)):
         assert header.base_offset <= at or (at, header.base_offset) in log.gaps, "a hole"
         assert at <= header.next_offset, "an overlap"
         at = header.next_offset
@@ -251,7 +251,7 @@ def test_a_start_does_not_take_for_flushed_what_was_closed_after_the_flush(tmp_p
     knows_a_retry(tmp_path, 2)
 
 
-SEED = Seed(encode_snapshot([]), b"0\n2\n0 0\n5 70\n")
+SEED = LogSeed(encode_snapshot([]), b"0\n2\n0 0\n5 70\n")
 
 
 def fall_behind(place: Place, promise: Promise) -> None:

@@ -13,7 +13,7 @@ from kit.golden import golden
 from kit.logs import Place
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.config.topic import TopicSettings
-from tierd.storage.appending import Appended
+from tierd.storage.appending import AppendResult
 from tierd.storage.batch import encode_batch
 from tierd.storage.errors import (
     AppendRefused,
@@ -102,7 +102,7 @@ def test_more_records_than_a_plain_payload_can_hold(validate: str, count: int, f
             log.append(memoryview(raw), now_ms=NOW_MS)
 
 
-def check_done(row: dict[str, Any], done: Appended) -> None:
+def check_done(row: dict[str, Any], done: AppendResult) -> None:
     assert done.first_offset == row["base_offset"], row["case"]
     assert (done.log_append_time_ms is None) == (row["log_append_time"] == -1), row["case"]
 

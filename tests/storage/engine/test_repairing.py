@@ -14,13 +14,13 @@ import pytest
 from kit.logs import SMALL, T0, TP, Place, batch, fill, log_bytes, slice_bytes
 from kit.model_disk import ModelDisk, PowerCut
 from tierd.base.errors import CorruptFile, DiskFull
-from tierd.storage.batch import walk
+from tierd.storage.batch import iter_batches
 from tierd.storage.directory import LogDirectory
 from tierd.storage.disk import PosixDisk
-from tierd.storage.errors import OffsetOutOfRange, Repairing
+from tierd.storage.errors import OffsetOutOfRange, RepairInProgress
 from tierd.storage.log import Log
 from tierd.storage.names import TMP, Suffix, segment_file
-from tierd.storage.repairs import Repair
+from tierd.storage.repairs import RepairTask
 
 SETTINGS = replace(SMALL, file_delete_delay_ms=0)
 
@@ -29,7 +29,7 @@ class Thread:
     """The thread that repairs, at work only when a test says so."""
 
     def __init__(self, directory: LogDirectory) -> None:
-        self.waiting: list[Repair] = []
+        self.waiting: list[RepairTask] = []
         self._repairs = directory.repairs
         self._repairs.hand_over = self.waiting.append
 
@@ -88,7 +88,7 @@ def damaged(tmp_path: Path) -> Damaged:
 
 
 def bases(log: Log) -> list[int]:
-    return [header.base_offset for _, header in walk(log_bytes(log))]
+    return [header.base_offset for _, header in iter_batches(log_bytes(log))]
 
 
 def without(gap: tuple[int, int], end: int) -> list[int]:
@@ -98,7 +98,7 @@ def without(gap: tuple[int, int], end: int) -> list[int]:
 def begun(damaged: Damaged, offset: int | None = None) -> None:
     """A read has met the damage: it has to wait, and whoever comes after it, too."""
     for _ in range(2):
-        with pytest.raises(Repairing):
+        with pytest.raises(RepairInProgress):
             slice_bytes(damaged.log, damaged.base if offset is None else offset)
     assert len(damaged.thread.waiting) == 1
 
@@ -107,7 +107,7 @@ def through(damaged: Damaged, meanwhile: Callable[[], object] = lambda: None) ->
     """All repairs that are left: of the index, then of the log."""
     while damaged.thread.waiting:
         damaged.thread.work(meanwhile)
-        with suppress(Repairing, OffsetOutOfRange, FileNotFoundError):
+        with suppress(RepairInProgress, OffsetOutOfRange, FileNotFoundError):
             slice_bytes(damaged.log, damaged.base)
 
 
@@ -120,7 +120,7 @@ def test_all_else_goes_on_meanwhile(damaged: Damaged) -> None:
         fill(log, 20)
         assert len(slice_bytes(log, 0, 1 << 20)) == damaged.path(Suffix.LOG).with_name(f"{0:020d}.log").stat().st_size
         assert slice_bytes(log, damaged.ranges[2][0])
-        with pytest.raises(Repairing):
+        with pytest.raises(RepairInProgress):
             slice_bytes(log, damaged.base)
 
     through(damaged, meanwhile)
@@ -165,7 +165,7 @@ def test_another_file_of_that_name_is_left_alone(damaged: Damaged) -> None:
     """As when a cleaning puts its own in the segment's place."""
     begun(damaged)
     damaged.thread.work()
-    with pytest.raises(Repairing):
+    with pytest.raises(RepairInProgress):
         slice_bytes(damaged.log, damaged.base)
     cut = damaged.thread.waiting[0]
     path = damaged.path(Suffix.LOG)
@@ -201,14 +201,14 @@ def test_what_went_wrong_is_told_once_and_tried_again(damaged: Damaged, monkeypa
 def test_a_loss_that_only_the_old_index_tells_of_is_noted_before_that_goes(tmp_path: Path) -> None:
     damaged = Damaged(tmp_path)
     path = damaged.path(Suffix.LOG)
-    _, header = next(walk(path.read_bytes()))
+    _, header = next(iter_batches(path.read_bytes()))
     os.truncate(path, 11 * header.size_bytes)
     for dies_at in (1, 2):  # repairs that are done when the process is killed
         damaged.open()
         begun(damaged)
         for _ in range(dies_at - 1):
             damaged.thread.work()
-            with suppress(Repairing):
+            with suppress(RepairInProgress):
                 slice_bytes(damaged.log, damaged.base)
         damaged.directory.close(clean=False)
     damaged.open()
@@ -232,18 +232,18 @@ def test_the_active_segment_grows_or_closes_while_its_index_is_made_again(more: 
     log = directory.logs[TP]
     log.begin(1, 0)
     thread = Thread(directory)
-    with suppress(Repairing):
+    with suppress(RepairInProgress):
         for offset in range(log.log_end):
             slice_bytes(log, offset, 1)
     thread.work(lambda: fill(log, more))
     assert bool(log.closed()) == (more == 20)
     for offset in range(log.log_end):
         if log.closed():  # what was made lacks its end: once more
-            with suppress(Repairing):
+            with suppress(RepairInProgress):
                 slice_bytes(log, offset, 1)
             while thread.waiting:
                 thread.work()
-        (_, header), *_ = walk(slice_bytes(log, offset, 1))
+        (_, header), *_ = iter_batches(slice_bytes(log, offset, 1))
         assert header.base_offset == offset - offset % 2
     assert not thread.waiting
     log.roll()
@@ -266,7 +266,7 @@ def test_a_transaction_index_is_made_again_in_the_thread(tmp_path: Path) -> None
     directory = place.open()
     log = directory.logs[TP]
     thread = Thread(directory)
-    with pytest.raises(Repairing):
+    with pytest.raises(RepairInProgress):
         log.aborted(0, 100)
     thread.work()
     assert log.aborted(0, 100) == whole
@@ -282,7 +282,7 @@ def test_a_stop_at_any_step_loses_and_doubles_nothing(power: bool, tmp_path: Pat
         damaged.open()
         disk.power_on(dies_at)
         try:
-            with suppress(Repairing):
+            with suppress(RepairInProgress):
                 slice_bytes(damaged.log, damaged.base)
             through(damaged)
         except PowerCut:

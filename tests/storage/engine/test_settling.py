@@ -13,7 +13,7 @@ import pytest
 
 from kit.logs import SMALL, T0, TP, Place, batch, fill, log_bytes, slice_bytes
 from kit.model_disk import ModelDisk, PowerCut
-from tierd.storage.batch import walk
+from tierd.storage.batch import iter_batches
 from tierd.storage.disk import PosixDisk
 from tierd.storage.names import CLEAN_SHUTDOWN, RECOVERY_POINT_CHECKPOINT, Suffix, segment_file
 
@@ -52,7 +52,7 @@ def test_a_torn_end_is_cut_and_named(tmp_path: Path) -> None:
     assert log.gaps == ()
     sent = log_bytes(log)
     assert log.gaps == (gap,)
-    offsets = [header.base_offset for _, header in walk(sent)]
+    offsets = [header.base_offset for _, header in iter_batches(sent)]
     assert offsets == [offset for offset in range(0, 120, 2) if offset != gap[0]]
     assert [(cut.base, cut.next_offset) for cut in log.cuts] == [(base, gap[0])]
     assert len(place.set_aside_files()) == 2
@@ -76,7 +76,7 @@ def test_a_segment_that_lies_in_another_is_set_aside(indexed: bool, tmp_path: Pa
     place, whole, ranges = stopped(tmp_path)
     base = ranges[1][0]
     raw = log_file(place, base).read_bytes()
-    position, header = list(walk(raw))[2]
+    position, header = list(iter_batches(raw))[2]
     copy = log_file(place, header.base_offset)
     copy.write_bytes(raw[position:])
     log = place.open().logs[TP]
@@ -90,7 +90,7 @@ def test_a_segment_that_lies_in_another_is_set_aside(indexed: bool, tmp_path: Pa
 def test_what_reaches_into_the_next_segment_is_cut(tmp_path: Path) -> None:
     place, whole, ranges = stopped(tmp_path)
     first, second = (log_file(place, ranges[i][0]) for i in (1, 2))
-    _, header = next(iter(walk(second.read_bytes())))
+    _, header = next(iter(iter_batches(second.read_bytes())))
     with first.open("ab") as file:
         file.write(second.read_bytes()[: header.size_bytes])
     log = place.open().logs[TP]
@@ -100,7 +100,7 @@ def test_what_reaches_into_the_next_segment_is_cut(tmp_path: Path) -> None:
 
 def ends_with_a_batch(path: Path) -> int:
     """Cut off in front of its last batches: all that is left is whole."""
-    position, header = list(walk(path.read_bytes()))[-2]
+    position, header = list(iter_batches(path.read_bytes()))[-2]
     os.truncate(path, position)
     return header.base_offset
 
@@ -134,12 +134,12 @@ def test_a_loss_that_only_the_indexes_tell_of_is_named(
     log = directory.logs[TP]
     log.begin(1, 0)
     kept = [offset for offset in range(0, 120, 2) if not start <= offset < ranges[1][1]]
-    assert [header.base_offset for _, header in walk(log_bytes(log))] == kept
+    assert [header.base_offset for _, header in iter_batches(log_bytes(log))] == kept
     assert (log.gaps, log.log_start) == (((start, ranges[1][1]),), 0)
     assert ("its .log is missing" in caplog.text) == (damage is gone)
     directory.close(clean=True)
     again = place.open().logs[TP]
-    assert [header.base_offset for _, header in walk(log_bytes(again))] == kept
+    assert [header.base_offset for _, header in iter_batches(log_bytes(again))] == kept
     assert again.gaps == log.gaps
 
 
@@ -179,7 +179,7 @@ def test_a_segment_of_another_place_is_a_loss_where_it_is_read_again(at: int, tm
     log.begin(1, 0)
     kept = [offset for offset in range(0, 120 if at > 0 else start, 2) if not start <= offset < stop]
     kept.append(log.append(batch(2), now_ms=T0).first_offset)
-    assert [header.base_offset for _, header in walk(log_bytes(log))] == kept
+    assert [header.base_offset for _, header in iter_batches(log_bytes(log))] == kept
     assert (log.gaps, log.log_end) == (((start, stop),), (120 if at > 0 else stop) + 2)
 
 
@@ -189,7 +189,7 @@ def test_a_hole_between_whole_segments_is_passed_over(tmp_path: Path) -> None:
     for path in (place.data / f"{TP}").glob(f"{ranges[2][0]:020d}.*"):
         path.unlink()
     log = place.open().logs[TP]
-    assert [header.base_offset for _, header in walk(log_bytes(log))] == [
+    assert [header.base_offset for _, header in iter_batches(log_bytes(log))] == [
         offset for offset in range(0, 120, 2) if not ranges[2][0] <= offset < ranges[2][1]
     ]
     assert (log.gaps, log.local_start) == ((), 0)

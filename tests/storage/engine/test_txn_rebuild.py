@@ -12,7 +12,7 @@ from kit.compaction import flush
 from kit.logs import T0, TP, Opened, batch, slice_bytes
 from tierd.base.errors import CorruptFile
 from tierd.storage.log import Log
-from tierd.storage.setaside import TXN_LISTED
+from tierd.storage.setaside import TXN_INVENTORY_DIRECTORY
 from tierd.storage.txn_rebuild import find_aborted
 from tierd.storage.txnindex import ENTRY_BYTES, parse_txn_index
 from tierd.storage.view import AbortedTxn
@@ -180,7 +180,7 @@ def test_of_a_log_that_is_another_now_no_index_is_missed(damaged: Opened) -> Non
     log = damaged.log
     base = log.closed()[1].base
     damaged.directory.close(clean=True)
-    [path] = (damaged.place.set_aside.parent / TXN_LISTED / str(TP)).iterdir()
+    [path] = (damaged.place.set_aside.parent / TXN_INVENTORY_DIRECTORY / str(TP)).iterdir()
     rows = json.loads(path.read_bytes())
     path.write_text(json.dumps([[one, size + 1, index + 340, 7] for one, size, index, _ in rows if one == base]))
     log = damaged.again()
@@ -192,7 +192,7 @@ def test_a_list_of_an_older_tierd_counts(damaged: Opened) -> None:
     log = damaged.log
     before = everything(log)
     damaged.directory.close(clean=True)
-    [path] = (damaged.place.set_aside.parent / TXN_LISTED / str(TP)).iterdir()
+    [path] = (damaged.place.set_aside.parent / TXN_INVENTORY_DIRECTORY / str(TP)).iterdir()
     path.write_text(json.dumps([row[0] for row in json.loads(path.read_bytes())]))
     min(log.directory.glob("*.txnindex")).unlink()
     assert everything(damaged.again()) == before
@@ -201,7 +201,7 @@ def test_a_list_of_an_older_tierd_counts(damaged: Opened) -> None:
 
 
 def test_the_list_follows_the_segments_and_goes_with_the_log(damaged: Opened) -> None:
-    log, folder = damaged.log, damaged.place.set_aside.parent / TXN_LISTED / str(TP)
+    log, folder = damaged.log, damaged.place.set_aside.parent / TXN_INVENTORY_DIRECTORY / str(TP)
     flush(log)
     [path] = folder.iterdir()
 

@@ -4,7 +4,7 @@ import pytest
 
 from kit.logs import TP, Place, fill, slice_bytes
 from tierd.base.errors import StartRefused
-from tierd.storage.batch import walk
+from tierd.storage.batch import iter_batches
 from tierd.storage.errors import UnknownFormat
 from tierd.storage.names import CLEAN_SHUTDOWN, RECOVERY_POINT_CHECKPOINT
 
@@ -19,7 +19,7 @@ def stopped_log(tmp_path, batches):
 
 def set_magic_3(path, batches):
     raw = bytearray(path.read_bytes())
-    for position, _ in list(walk(raw))[batches]:
+    for position, _ in list(iter_batches(raw))[batches]:
         raw[position + 16] = 3
     path.write_bytes(raw)
 

@@ -8,11 +8,11 @@ import pytest
 
 from kit.logs import SMALL, T0, TP, Place, batch, by_time, fill, largest_timestamp, log_bytes, slice_bytes
 from tierd.base.errors import CorruptFile
-from tierd.storage.batch import walk
-from tierd.storage.errors import Repairing
+from tierd.storage.batch import iter_batches
+from tierd.storage.errors import RepairInProgress
 from tierd.storage.log import Log
 from tierd.storage.names import Suffix, segment_file
-from tierd.storage.repairs import Repair
+from tierd.storage.repairs import RepairTask
 
 _ENTRY = struct.Struct(">ii")
 
@@ -44,7 +44,7 @@ def test_of_the_active_segment(number: int, error: dict[str, int], tmp_path: Pat
     wrong(log, 0, number, **error)
     log = reopened(place)
     for offset in range(log.log_end):
-        (_, header), *_ = walk(slice_bytes(log, offset, 1))
+        (_, header), *_ = iter_batches(slice_bytes(log, offset, 1))
         assert header.base_offset == offset - offset % 2
     fill(log, 2)
     log.roll()
@@ -75,7 +75,7 @@ def closed(place: Place) -> Log:
 def test_where_a_read_is_cut(tmp_path: Path) -> None:
     place = Place(tmp_path, SPARSE)
     log = closed(place)
-    (_, header), *_ = walk((log.directory / segment_file(0, Suffix.LOG)).read_bytes())
+    (_, header), *_ = iter_batches((log.directory / segment_file(0, Suffix.LOG)).read_bytes())
     size = header.size_bytes
     wrong(log, 0, 1, position=3)
     log = reopened(place)
@@ -92,7 +92,7 @@ def test_where_the_aborted_transactions_of_an_answer_end(tmp_path: Path) -> None
     for most in range(300, 3300, 100):
         found = log.read(0, most, committed=True)
         found.release()
-        last = max(header.last_offset for _, header in walk(slice_bytes(log, 0, most)))
+        last = max(header.last_offset for _, header in iter_batches(slice_bytes(log, 0, most)))
         assert last < 8 or [one.first_offset for one in found.aborted] == [8]
 
 
@@ -103,7 +103,7 @@ def test_a_broken_log_is_not_read_through_again_for_each_who_asks(
     log = closed(place)
     path = log.directory / segment_file(0, Suffix.LOG)
     raw = bytearray(path.read_bytes())
-    position, _ = list(walk(raw))[7]
+    position, _ = list(iter_batches(raw))[7]
     raw[position + 8 : position + 17] = bytes(9)
     path.write_bytes(raw)
     log = reopened(place)
@@ -133,19 +133,19 @@ def test_a_broken_batch_beside_a_wrong_time_is_no_repair_without_end(tmp_path: P
     directory.close(clean=True)
     path = min(log.directory.glob("*.log"))
     raw = bytearray(path.read_bytes())
-    broken, _ = list(walk(raw))[6]
+    broken, _ = list(iter_batches(raw))[6]
     raw[broken + 100] ^= 1
     path.write_bytes(raw)
     times = path.with_suffix(".timeindex")
     times.write_bytes(times.read_bytes()[:-12])
     directory = place.open()
-    log, waiting = directory.logs[TP], list[Repair]()
+    log, waiting = directory.logs[TP], list[RepairTask]()
     directory.repairs.hand_over = waiting.append
     for _ in range(3):
         try:
             assert slice_bytes(log, 0)
             break
-        except Repairing:
+        except RepairInProgress:
             waiting[-1].work()()
             directory.repairs.end(waiting[-1])
     assert len(waiting) == 1

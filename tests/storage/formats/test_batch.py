@@ -11,16 +11,16 @@ from tierd.storage.batch import (
     HEADER_BYTES,
     BatchHeader,
     ControlType,
+    batch_size_at,
     check_crc,
     clear_log_append_bit,
     encode_batch,
     encode_control_batch,
     encode_header,
+    iter_batches,
     parse_control,
     parse_header,
     set_log_append_time,
-    size_at,
-    walk,
 )
 from tierd.storage.compression import Codec
 from tierd.storage.header import CODEC_MASK, LOG_APPEND_TIME
@@ -33,7 +33,7 @@ def _batches(partition: str) -> list[tuple[bytes, BatchHeader]]:
     found: list[tuple[bytes, BatchHeader]] = []
     for path in sorted((CLEAN / partition).glob("*.log")):
         raw = path.read_bytes()
-        found += [(raw[at : at + header.size_bytes], header) for at, header in walk(raw, path.name)]
+        found += [(raw[at : at + header.size_bytes], header) for at, header in iter_batches(raw, path.name)]
     return found
 
 
@@ -140,7 +140,7 @@ def test_headers_that_cannot_be(change: dict[str, int], reason: str) -> None:
 
 def test_a_header_needs_its_61_bytes_only() -> None:
     raw = encode_batch([Record(0, 5, b"k" * 1000)])
-    assert parse_header(raw[:HEADER_BYTES]).size_bytes == len(raw) == size_at(raw)
+    assert parse_header(raw[:HEADER_BYTES]).size_bytes == len(raw) == batch_size_at(raw)
     with pytest.raises(CorruptFile, match="truncated batch header"):
         parse_header(raw[: HEADER_BYTES - 1])
 
@@ -158,7 +158,7 @@ def test_a_crc_is_of_the_whole_batch_in_place() -> None:
 
 def test_a_walk_ends_at_the_first_batch_that_is_not_whole() -> None:
     raw = encode_batch([Record(0, 5)]) + encode_batch([Record(1, 6)])
-    batches = walk(raw[:-1], "x")
+    batches = iter_batches(raw[:-1], "x")
     assert next(batches)[0] == 0
     with pytest.raises(CorruptFile, match=f"x: byte {len(raw) // 2}: truncated batch: .* of .* bytes"):
         next(batches)

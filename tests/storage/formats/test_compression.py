@@ -8,7 +8,7 @@ import pytest
 import zstandard
 
 from tierd.base.errors import CorruptFile
-from tierd.storage.compression import PIECE_BYTES, Codec, compress, decompress, pieces
+from tierd.storage.compression import CHUNK_BYTES, Codec, compress, decompress, decompress_chunks
 
 PLAIN = b"".join(b"%d:some words " % i for i in range(50_000))
 COMPRESSED = [codec for codec in Codec if codec is not Codec.NONE]
@@ -51,7 +51,10 @@ def test_a_bomb_is_refused_before_it_goes_off(codec: Codec) -> None:
 
 @pytest.mark.parametrize("codec", COMPRESSED)
 def test_pieces_are_small(codec: Codec) -> None:
-    assert max(memoryview(piece).nbytes for piece in pieces(codec, compress(codec, bytes(4 * MIB)))) <= PIECE_BYTES
+    assert (
+        max(memoryview(piece).nbytes for piece in decompress_chunks(codec, compress(codec, bytes(4 * MIB))))
+        <= CHUNK_BYTES
+    )
 
 
 @pytest.mark.parametrize("codec", COMPRESSED)

@@ -9,7 +9,7 @@ from crc32c import crc32c
 from kit.formats import FORMATS, Format, mutations
 from kit.golden import golden
 from tierd.base.errors import CorruptFile
-from tierd.storage.batch import ControlType, encode_batch, encode_control_batch, parse_header, walk
+from tierd.storage.batch import ControlType, encode_batch, encode_control_batch, iter_batches, parse_header
 from tierd.storage.compression import Codec
 from tierd.storage.header import LOG_APPEND_TIME
 from tierd.storage.records import Record, iter_records
@@ -115,7 +115,7 @@ def test_compressed_records_cut_anywhere(codec: Codec) -> None:
 
 def test_a_scan_gives_the_good_part_of_every_cut() -> None:
     raw = SAMPLES["log"]
-    ends = [position + header.size_bytes for position, header in walk(raw)]
+    ends = [position + header.size_bytes for position, header in iter_batches(raw)]
     for size in range(len(raw) + 1):
         cut = raw[:size]
         scan = scan_segment(lambda position, length, cut=cut: cut[position : position + length], size, BASE)  # type: ignore[misc]
@@ -127,7 +127,7 @@ def test_a_scan_gives_the_good_part_of_every_cut() -> None:
 
 def test_a_scan_of_mutations_never_gives_a_changed_batch() -> None:
     raw = SAMPLES["log"]
-    batches = {raw[position : position + header.size_bytes] for position, header in walk(raw)}
+    batches = {raw[position : position + header.size_bytes] for position, header in iter_batches(raw)}
     outside_crc = (slice(0, 8), slice(12, 16))
     for damaged in mutations(raw, MUTATIONS, seed=2):
         scan = scan_segment(lambda position, length, d=damaged: d[position : position + length], len(damaged), BASE)  # type: ignore[misc]

@@ -7,13 +7,13 @@ import pytest
 from kit import legacy
 from kit.legacy import GZIP, LZ4, NONE, SNAPPY, T0_MS, message, message_set, numbered
 from tierd.base.errors import CorruptFile
-from tierd.storage.batch import check_crc, encode_batch, parse_header, walk
+from tierd.storage.batch import check_crc, encode_batch, iter_batches, parse_header
 from tierd.storage.errors import UnknownFormat
-from tierd.storage.log_read import heads
+from tierd.storage.log_read import iter_batch_positions
 from tierd.storage.records import Record, iter_records
 from tierd.storage.scan import WINDOW_BYTES, read_header, scan_segment
-from tierd.tiering.reader.table import Walker
-from tierd.tiering.walk import SegmentWalker
+from tierd.tiering.reader.table import BatchTableBuilder
+from tierd.tiering.walk import BatchValidator
 
 every_format = pytest.mark.parametrize(("magic", "codec"), [(m, c) for m in (0, 1) for c in (NONE, GZIP, SNAPPY, LZ4)])
 
@@ -25,7 +25,7 @@ def scan_of(raw, base=0):
 def records_of(raw):
     return [
         (record.offset, record.timestamp_ms, record.key, record.value)
-        for position, header in walk(raw)
+        for position, header in iter_batches(raw)
         for record in iter_records(raw[position:], header)
     ]
 
@@ -39,7 +39,7 @@ def test_records_have_absolute_offsets_with_compaction_holes(magic, codec):
     records = [*numbered([100, 103, 104], magic), (109, T0_MS if magic else -1, None, None)]
     raw = message_set(magic, codec, records)
     assert records_of(raw) == records
-    assert all(check_crc(raw, position, header.size_bytes) for position, header in walk(raw))
+    assert all(check_crc(raw, position, header.size_bytes) for position, header in iter_batches(raw))
     ranges = [(header.base_offset, header.last_offset, header.count) for _, header in scan_of(raw, 100)]
     assert ranges == ([(100, 109, 4)] if codec else [(n, n, 1) for n in (100, 103, 104, 109)])
 
@@ -71,10 +71,13 @@ def test_all_walkers_agree_on_a_mixed_segment(tmp_path, piece_bytes):
     ranges = [(0, 1), (1, 4), (4, 5), (5, 7), (9, 13), (13, 14)]
     scanned = list(scan_of(raw))
     assert [(header.base_offset, header.next_offset) for _, header in scanned] == ranges
-    assert list(walk(raw)) == scanned
+    assert list(iter_batches(raw)) == scanned
 
     seen = []
-    copier, reader = SegmentWalker(0, 14, "test.log", seen.append), Walker("test.log", 0, floor=0, ceiling=14)
+    copier, reader = (
+        BatchValidator(0, 14, "test.log", seen.append),
+        BatchTableBuilder("test.log", 0, floor=0, ceiling=14),
+    )
     for at in range(0, len(raw), piece_bytes):
         copier.feed(memoryview(raw)[at : at + piece_bytes])
         reader.feed(memoryview(raw)[at : at + piece_bytes])
@@ -87,7 +90,7 @@ def test_all_walkers_agree_on_a_mixed_segment(tmp_path, piece_bytes):
 
     (tmp_path / "log").write_bytes(raw)
     with (tmp_path / "log").open("rb") as file:
-        found = list(heads(file.fileno(), 0, len(raw), "test.log"))
+        found = list(iter_batch_positions(file.fileno(), 0, len(raw), "test.log"))
         assert [(head[0], read_header(file.fileno(), head[0])) for head in found] == scanned
     assert [head[2] + 1 for head in found] == [stop for _, stop in ranges]
 
@@ -135,4 +138,4 @@ def test_unknown_format_is_distinguished_from_corruption():
         list(scan)
         assert (scan.good_bytes, isinstance(scan.problem, UnknownFormat)) == (len(good), unknown)
     with pytest.raises(UnknownFormat, match="message format v3"):
-        SegmentWalker(0, 2, "test.log").feed(memoryview(good + newer))
+        BatchValidator(0, 2, "test.log").feed(memoryview(good + newer))

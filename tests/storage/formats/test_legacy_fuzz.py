@@ -12,13 +12,13 @@ from kit import legacy
 from kit.formats import mutations
 from kit.legacy import GZIP, LZ4, NONE, SNAPPY, T0_MS, message, message_set, numbered
 from tierd.base.errors import CorruptFile
-from tierd.storage.batch import encode_batch, walk
+from tierd.storage.batch import encode_batch, iter_batches
 from tierd.storage.compression import LIMIT_BYTES
-from tierd.storage.log_read import heads
+from tierd.storage.log_read import iter_batch_positions
 from tierd.storage.records import Record, iter_records
 from tierd.storage.scan import scan_segment
-from tierd.tiering.reader.table import Walker
-from tierd.tiering.walk import SegmentWalker
+from tierd.tiering.reader.table import BatchTableBuilder
+from tierd.tiering.walk import BatchValidator
 
 MIB = 1 << 20
 CEILING = 2**31
@@ -48,7 +48,7 @@ def check(raw, dice, file):
             assert not header.is_legacy or (len(records), records[-1].offset) == (header.count, header.last_offset)
 
     seen, step = [], dice.choice((5, 30, 1000))
-    copier, reader = SegmentWalker(0, CEILING, "", seen.append), Walker("", 0, floor=0, ceiling=CEILING)
+    copier, reader = BatchValidator(0, CEILING, "", seen.append), BatchTableBuilder("", 0, floor=0, ceiling=CEILING)
     for walker in (copier, reader):
         with contextlib.suppress(CorruptFile):
             for at in range(0, len(raw), step):
@@ -61,10 +61,10 @@ def check(raw, dice, file):
     file.write(raw)
     positions = []
     with contextlib.suppress(CorruptFile):
-        positions.extend(head[0] for head in heads(file.fileno(), 0, len(raw), ""))
+        positions.extend(head[0] for head in iter_batch_positions(file.fileno(), 0, len(raw), ""))
     assert positions[: len(scanned)] == [position for position, _ in scanned]
     with contextlib.suppress(CorruptFile):
-        list(walk(raw))
+        list(iter_batches(raw))
 
 
 @every_format
@@ -89,7 +89,7 @@ def test_decompression_bomb_takes_bounded_memory(codec):
     raw = message(1, 7, T0_MS, None, bomb, codec)
     tracemalloc.start()
     try:
-        ((_, header),) = walk(raw)
+        ((_, header),) = iter_batches(raw)
         with pytest.raises(CorruptFile, match="when decompressed"):
             list(iter_records(raw, header))
         _, peak_bytes = tracemalloc.get_traced_memory()

@@ -7,7 +7,7 @@ import pytest
 
 from tierd.base.errors import CorruptFile
 from tierd.storage.batch import encode_batch, parse_header
-from tierd.storage.compression import PIECE_BYTES, Codec
+from tierd.storage.compression import CHUNK_BYTES, Codec
 from tierd.storage.header import DELETE_HORIZON
 from tierd.storage.records import Record, iter_records
 
@@ -20,7 +20,7 @@ def _records(count: int, size: int) -> list[Record]:
 
 
 @pytest.mark.parametrize("codec", Codec)
-@pytest.mark.parametrize(("count", "size"), [(2000, 700), (3, PIECE_BYTES), (2, 3 * PIECE_BYTES + 1), (1, 0)])
+@pytest.mark.parametrize(("count", "size"), [(2000, 700), (3, CHUNK_BYTES), (2, 3 * CHUNK_BYTES + 1), (1, 0)])
 def test_records_may_span_pieces(codec: Codec, count: int, size: int) -> None:
     records = _records(count, size)
     raw = encode_batch(records, codec=codec)

@@ -6,7 +6,14 @@ from hypothesis import strategies as st
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.base.properties import parse_properties
 from tierd.storage import varint
-from tierd.storage.batch import check_crc, encode_batch, encode_header, parse_header, patch, walk
+from tierd.storage.batch import (
+    assign_offset_and_epoch,
+    check_crc,
+    encode_batch,
+    encode_header,
+    iter_batches,
+    parse_header,
+)
 from tierd.storage.checkpoints import encode_checkpoint, parse_checkpoint
 from tierd.storage.compression import Codec, compress, decompress
 from tierd.storage.epochs import EpochEntry, encode_epochs, parse_epochs
@@ -68,7 +75,7 @@ def test_batches(found: list[Record], codec: Codec, producer_id: int, epoch: int
         base_sequence=sequence,
         leader_epoch=leader,
     )
-    [(position, header)] = walk(raw)
+    [(position, header)] = iter_batches(raw)
     assert position == 0
     assert encode_header(header) == raw[:61]
     assert check_crc(raw, 0, len(raw))
@@ -81,7 +88,7 @@ def test_batches(found: list[Record], codec: Codec, producer_id: int, epoch: int
 @given(records(), I63, I31)
 def test_a_batch_keeps_its_crc_when_it_gets_its_place(found: list[Record], base: int, leader: int) -> None:
     raw = bytearray(encode_batch(found))
-    patch(raw, 0, base, leader)
+    assign_offset_and_epoch(raw, 0, base, leader)
     header = parse_header(raw)
     assert check_crc(raw, 0, len(raw))
     assert (header.base_offset, header.leader_epoch) == (base, leader)

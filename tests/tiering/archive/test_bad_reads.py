@@ -15,7 +15,7 @@ from kit.made_bucket import MadePartition, bucket_of
 from tierd.remote.crc import crc32c
 from tierd.remote.heads import HEAD
 from tierd.storage.view import AbortedTxn
-from tierd.tiering.archive.survey import Survey
+from tierd.tiering.archive.survey import BucketInventory
 from tierd.tiering.catalog import Catalog
 from tierd.tiering.reader import RemoteReader
 
@@ -41,7 +41,7 @@ def test_without_snapshots_the_batches_say_what_is_open(tmp_path: Path, damaged:
     for info in [one for one in bucket.store.list("") if one.key.endswith(".indexes")][-damaged:]:
         bucket.store.put(info.key, bytes(info.size), crc32c=crc32c(bytes(info.size)))
     with closing(Catalog.open(tmp_path / "catalog")) as catalog:
-        assert Survey(bucket, catalog).look()[made.topic_id].partitions[0].last_stable == first
+        assert BucketInventory(bucket, catalog).scan()[made.topic_id].partitions[0].last_stable == first
 
 
 @pytest.mark.parametrize(("times", "lost"), [(1, ()), (3, ((60, 120),))])
@@ -66,7 +66,7 @@ def test_a_head_that_rots_brings_no_deleted_record_back_in_silence(looking: Look
     looking.look()
     looking.put(key, b"{")
     assert looking.part().log_start == 70
-    assert key in str(looking.survey.trouble)
+    assert key in str(looking.survey.error)
 
 
 @pytest.mark.parametrize("with_crc", [True, False])
@@ -77,10 +77,12 @@ def test_a_transaction_index_that_came_damaged_hides_no_abort(
     part, sound, spoilt = looking.part().remote.id, looking.store.get, set[str]()
     rows = looking.catalog.segments(part)
     if not with_crc:
-        looking.catalog.finished(*(replace(row, remote=replace(row.remote, indexes_crc=None)) for row in rows))
+        looking.catalog.mark_copy_finished(
+            *(replace(row, remote=replace(row.remote, indexes_crc=None)) for row in rows)
+        )
     else:
         crcs = [replace(row.remote, indexes_crc=crc32c(sound(row.remote.indexes_key))) for row in rows]
-        looking.catalog.finished(*(replace(row, remote=one) for row, one in zip(rows, crcs, strict=True)))
+        looking.catalog.mark_copy_finished(*(replace(row, remote=one) for row, one in zip(rows, crcs, strict=True)))
 
     def on_the_way(key: str, *span: int, **how: Any) -> bytes:
         raw = sound(key, *span, **how)

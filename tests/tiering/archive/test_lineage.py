@@ -5,8 +5,8 @@ import pytest
 from kit.remote_log import bare_segment
 from tierd.base.ids import Uuid
 from tierd.remote.manifest import EpochStart
-from tierd.tiering.archive.lineage import belongs, holes, newest, without_contained
-from tierd.tiering.archive.naming import Claimant, names_of
+from tierd.tiering.archive.lineage import is_within_epochs, missing_ranges, newest_segment, without_contained
+from tierd.tiering.archive.naming import NameCandidate, assign_names
 from tierd.tiering.lifecycle import CopyState
 from tierd.tiering.rows import CatalogSegment
 
@@ -47,18 +47,18 @@ LOG = lineage((1, 10), (3, 40), (4, 40), (6, 80))
     ],
 )
 def test_the_newest_segments_epochs_decide(found: CatalogSegment, counts: bool) -> None:
-    assert belongs(found, LOG) is counts
+    assert is_within_epochs(found, LOG) is counts
 
 
 def test_without_epochs_nothing_speaks_against_a_segment() -> None:
-    assert belongs(segment(0, 5), LOG)
-    assert belongs(segment(0, 5, (1, 0)), [])
+    assert is_within_epochs(segment(0, 5), LOG)
+    assert is_within_epochs(segment(0, 5, (1, 0)), [])
 
 
 def test_the_newest_segment_is_of_the_highest_epoch() -> None:
     late, low = segment(80, 90, (6, 80)), segment(100, 200, (4, 100))
-    assert newest([low, late, segment(70, 80, (6, 70))]) is late
-    assert newest([]) is None
+    assert newest_segment([low, late, segment(70, 80, (6, 70))]) is late
+    assert newest_segment([]) is None
 
 
 def test_what_another_segment_holds_wholly_adds_nothing() -> None:
@@ -69,21 +69,21 @@ def test_what_another_segment_holds_wholly_adds_nothing() -> None:
 
 def test_holes_are_what_no_segment_has() -> None:
     some = [segment(10, 20), segment(15, 30), segment(40, 50)]
-    assert list(holes(some, 0, 60)) == [(0, 10), (30, 40), (50, 60)]
-    assert list(holes(some, 12, 50)) == [(30, 40)]
-    assert list(holes(some, 35, 37)) == [(35, 37)]
-    assert list(holes([], 3, 3)) == []
-    assert list(holes([], 3, 5)) == [(3, 5)]
+    assert list(missing_ranges(some, 0, 60)) == [(0, 10), (30, 40), (50, 60)]
+    assert list(missing_ranges(some, 12, 50)) == [(30, 40)]
+    assert list(missing_ranges(some, 35, 37)) == [(35, 37)]
+    assert list(missing_ranges([], 3, 3)) == []
+    assert list(missing_ranges([], 3, 5)) == [(3, 5)]
 
 
 def test_the_newest_topic_has_the_name_and_others_their_id_behind_it() -> None:
     old, new, other, own = (ident(n) for n in (1, 2, 3, 4))
-    found = names_of(
+    found = assign_names(
         [
-            Claimant("t", old, 100),
-            Claimant("t", new, 200),
-            Claimant("u", other, 5),
-            Claimant("__consumer_offsets", own, 300),
+            NameCandidate("t", old, 100),
+            NameCandidate("t", new, 200),
+            NameCandidate("u", other, 5),
+            NameCandidate("__consumer_offsets", own, 300),
         ]
     )
     assert found == {new: "t", old: f"t.{old}", other: "u", own: f"__consumer_offsets.{own}"}

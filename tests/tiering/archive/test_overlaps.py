@@ -29,7 +29,7 @@ def test_overlapping_segments_are_one_log(tmp_path: Path) -> None:
         raw = logs[at] + logs[at + 1]
         indexes = replace(indexed(raw, BASES[at]), transaction=encode_txn_index([*entries[at], *entries[at + 1]]))
         segment = log.add(raw, BASES[at], end, indexes)
-        catalog.finished(CatalogSegment(remote=segment, state=CopyState.COPY_FINISHED))
+        catalog.mark_copy_finished(CatalogSegment(remote=segment, state=CopyState.COPY_FINISHED))
     aborted = [entry for some in entries for entry in some]
 
     async def work() -> None:

@@ -23,8 +23,8 @@ from tierd.remote.open import Bucket
 from tierd.remote.readonly import ReadOnlyStore, WriteRefused
 from tierd.remote.topics import TOPIC, TopicFile, put_topic
 from tierd.storage.snapshot import encode_snapshot, parse_snapshot
-from tierd.tiering.archive.keeper import News
-from tierd.tiering.archive.survey import Survey
+from tierd.tiering.archive.keeper import PendingTopicChanges
+from tierd.tiering.archive.survey import BucketInventory
 from tierd.tiering.catalog import Catalog
 
 
@@ -149,9 +149,9 @@ def test_of_two_ids_under_one_name_the_newest_has_it(looking: Looking) -> None:
         f"plain.{other}": other,
     }
     looking.copy_as(other, written_ms=1 << 45)
-    looking.catalog.deleting(*looking.catalog.segments(PartitionId(other, 0)))
-    looking.catalog.deleted(*looking.catalog.segments(PartitionId(other, 0)))
-    names = {topic.name for topic in looking.anew().look().values()}
+    looking.catalog.mark_delete_started(*looking.catalog.segments(PartitionId(other, 0)))
+    looking.catalog.mark_delete_finished(*looking.catalog.segments(PartitionId(other, 0)))
+    names = {topic.name for topic in looking.anew().scan().values()}
     assert names == {"plain", f"plain.{PLAIN}"}
 
 
@@ -169,9 +169,9 @@ def test_a_look_that_fails_in_the_middle_tells_what_it_has_changed(looking: Look
 
     looking.store.before = refuse
     with pytest.raises(RemoteUnavailable):
-        looking.survey.look()
-    changes = looking.survey.changes()
-    assert (len(changes.gone), changes.rearranged) == (1, {PART})
+        looking.survey.scan()
+    changes = looking.survey.take_changes()
+    assert (len(changes.removed), changes.rearranged) == (1, {PART})
     looking.store.before = lambda operation, key: None
     found = looking.look()
     assert len(found.topics) == 2
@@ -235,7 +235,7 @@ def test_many_looks_come_to_what_one_would(looking: Looking, tmp_path: Path, see
             looking.put_back(away)
             away.clear()
         fresh = Catalog.open(tmp_path / f"{step}.sqlite")
-        once = Survey(Bucket(ReadOnlyStore(looking.store), KEYS, "memory:"), fresh).look()
+        once = BucketInventory(Bucket(ReadOnlyStore(looking.store), KEYS, "memory:"), fresh).scan()
         if not once:  # what was there before is kept then
             fresh.close()
             continue
@@ -281,19 +281,19 @@ def test_a_head_that_does_not_parse_leaves_it_to_the_segments(looking: Looking) 
 
 def test_an_answer_holds_all_that_gives_or_takes_a_name(looking: Looking) -> None:
     """And of the rest so much that nobody waits long; every change is in one."""
-    topic, news = looking.topic(), News()
+    topic, news = looking.topic(), PendingTopicChanges()
     ids = [Uuid(number.to_bytes(16, "big")) for number in range(120)]
     news.changed = {one: replace(topic, topic_id=one) for one in ids}
-    news.renamed, news.gone = {ids[0], ids[-1]}, {PLAIN}
+    news.renamed, news.removed = {ids[0], ids[-1]}, {PLAIN}
     seen = []
     while news.changed:
-        topics, gone = news.take()
+        topics, gone = news.pop_batch()
         assert gone == (() if seen else (PLAIN,))
         assert seen or [one.topic_id for one in topics[:2]] == [ids[0], ids[-1]]
         assert len(topics) <= 52
         seen += [one.topic_id for one in topics]
     assert sorted(seen) == ids
-    assert news.take() == ((), ())
+    assert news.pop_batch() == ((), ())
 
 
 def test_the_store_refuses_every_write(looking: Looking) -> None:
@@ -313,9 +313,9 @@ def test_a_look_by_heads_lists_no_partition_whose_head_is_as_it_was(looking: Loo
     looking.look()
     head, key = head_of(looking), KEYS.head("plain", PLAIN, 0)
     looking.put(key, HEAD.encode(head))
-    before, asked = looking.survey.look(by_heads=True), list[str]()
+    before, asked = looking.survey.scan(by_heads=True), list[str]()
     looking.store.before = lambda _, key: asked.append(key)
-    assert looking.survey.look(by_heads=True) == before
+    assert looking.survey.scan(by_heads=True) == before
     assert all(key.startswith(KEYS.own_folder) for key in asked)
     looking.put(key, HEAD.encode(replace(head, log_start=60)))
-    assert looking.survey.look(by_heads=True)[PLAIN].partitions[0].log_start == 60
+    assert looking.survey.scan(by_heads=True)[PLAIN].partitions[0].log_start == 60

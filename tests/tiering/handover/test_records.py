@@ -6,7 +6,7 @@ from kit.aiven import VARIANTS, manifests
 from kit.golden import golden
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.manifest import parse_manifest
-from tierd.storage.batch import walk
+from tierd.storage.batch import iter_batches
 from tierd.storage.records import iter_records
 from tierd.tiering.handover.records import metadata_partition, segment_copied
 
@@ -26,7 +26,7 @@ PARTITIONS = {
 
 def recorded(variant: str) -> list[bytes]:
     raw = (golden("aiven") / f"local-{variant}" / "__remote_log_metadata-0" / f"{0:020d}.log").read_bytes()
-    batches = [(header, raw[at : at + header.size_bytes]) for at, header in walk(raw)]
+    batches = [(header, raw[at : at + header.size_bytes]) for at, header in iter_batches(raw)]
     return [one.value or b"" for header, batch in batches for one in iter_records(batch, header)]
 
 

@@ -17,14 +17,14 @@ from tierd.remote.keyring import NO_KEYS, KeyRing
 from tierd.remote.manifest import parse_manifest
 from tierd.remote.memory import MemoryStore
 from tierd.remote.open import Bucket
-from tierd.storage.batch import walk
+from tierd.storage.batch import iter_batches
 from tierd.storage.txnindex import parse_txn_index
 from tierd.tiering.catalog import Catalog
-from tierd.tiering.intake import entry_of, list_segments, row_of
-from tierd.tiering.keys import check_keys
-from tierd.tiering.losses import faults
+from tierd.tiering.intake import list_segments, load_row, to_head_entry
+from tierd.tiering.keys import require_key_ids
+from tierd.tiering.losses import fetch_faults
 from tierd.tiering.reader import ReaderOptions, RemoteReader
-from tierd.tiering.seeds import seed_of
+from tierd.tiering.seeds import load_seed
 
 OPTIONS = ReaderOptions(first_bytes=1024, stretch_bytes=2048, range_bytes=8192, read_ahead=3)
 
@@ -83,7 +83,7 @@ def test_times_of_a_recorded_bucket(variant: str, tmp_path: Path) -> None:
     store, rows = recorded_bucket(variant)
     first = rows.segments[0]
     local = golden("aiven") / f"local-{variant}" / f"{first.topic}-0"
-    headers = [h for row in rows.segments for _, h in walk((local / f"{row.base:020d}.log").read_bytes())]
+    headers = [h for row in rows.segments for _, h in iter_batches((local / f"{row.base:020d}.log").read_bytes())]
 
     async def work() -> None:
         reader = RemoteReader(store, rows, tmp_path, FakeClock(), OPTIONS, recorded_ring())
@@ -202,14 +202,14 @@ def test_indexes_that_do_not_decrypt_are_done_without_but_for_aborted_transactio
 def test_heads_and_lists_know_stored_sizes(variant: str) -> None:
     store, _ = recorded_bucket(variant)
     listed = list_segments(store, KEYS, "tier/")
-    rows = [row for found in listed if (row := row_of(store, KEYS, found, {})) is not None]
-    named = {row.remote.segment_id: entry_of(row) for row in rows}
-    assert [row_of(store, KEYS, found, named) for found in listed] == rows
-    assert faults(store, KEYS, rows) == {}
+    rows = [row for found in listed if (row := load_row(store, KEYS, found, {})) is not None]
+    named = {row.remote.segment_id: to_head_entry(row) for row in rows}
+    assert [load_row(store, KEYS, found, named) for found in listed] == rows
+    assert fetch_faults(store, KEYS, rows) == {}
     assert all((row.remote.stored_bytes is None) == (variant not in TRANSFORMED) for row in rows)
     damage(store, rows[0].remote.log_key, 0)
     store.put(rows[-1].remote.log_key, b"", crc32c=0)
-    assert set(faults(store, KEYS, rows)) == {rows[-1].remote.segment_id}
+    assert set(fetch_faults(store, KEYS, rows)) == {rows[-1].remote.segment_id}
 
 
 @pytest.mark.parametrize("variant", VARIANTS)
@@ -217,7 +217,7 @@ def test_what_producers_did_comes_out_of_the_last_segment(variant: str) -> None:
     store, rows = recorded_bucket(variant)
     last = rows.segments[-1]
     local = golden("aiven") / f"local-{variant}" / f"{last.topic}-0"
-    seed = seed_of(Bucket(store, KEYS, "memory:", recorded_ring()), rows.segments)
+    seed = load_seed(Bucket(store, KEYS, "memory:", recorded_ring()), rows.segments)
     assert seed.snapshot == (local / f"{last.next_base:020d}.snapshot").read_bytes()
     assert seed.leader_epochs.startswith(b"0\n")
 
@@ -225,12 +225,12 @@ def test_what_producers_did_comes_out_of_the_last_segment(variant: str) -> None:
 def test_no_start_without_a_key_that_segments_use(tmp_path: Path) -> None:
     store, _ = recorded_bucket("enc")
     catalog = Catalog.open(tmp_path / "catalog.sqlite")
-    rows = [row for found in list_segments(store, KEYS, "tier/") if (row := row_of(store, KEYS, found, {}))]
-    catalog.finished(*rows)
+    rows = [row for found in list_segments(store, KEYS, "tier/") if (row := load_row(store, KEYS, found, {}))]
+    catalog.mark_copy_finished(*rows)
     assert catalog.key_uses() == {"key1": (3, sum(row.remote.log_bytes for row in rows))}
-    check_keys(catalog, recorded_ring())
+    require_key_ids(catalog, recorded_ring())
     with pytest.raises(StartRefused, match="3 segments under 'key1'"):
-        check_keys(catalog, NO_KEYS)
-    catalog.deleting(*rows)
-    check_keys(catalog, NO_KEYS)
+        require_key_ids(catalog, NO_KEYS)
+    catalog.mark_delete_started(*rows)
+    require_key_ids(catalog, NO_KEYS)
     catalog.close()

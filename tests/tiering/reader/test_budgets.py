@@ -67,7 +67,7 @@ def test_an_index_that_left_the_memory_is_read_from_the_disk(tmp_path: Path) -> 
 
 
 async def settled(reader: RemoteReader) -> None:
-    while reader._index_loads or any(slot.landing for slots in reader._pool._segments.values() for slot in slots.all()):
+    while reader._index_loads or any(slot.loading for slots in reader._pool._segments.values() for slot in slots.all()):
         await asyncio.sleep(0)
 
 

@@ -27,14 +27,14 @@ def put(cache: DiskCache, name: str, size_bytes: int, gone: list[str] | None = N
 
 def test_least_recently_used_files_make_room(tmp_path: Path, threads: ThreadPoolExecutor) -> None:
     cache, gone = DiskCache(tmp_path / "c", 30, 9, threads), list[str]()
-    list(cache.found())
+    list(cache.existing_files())
     files = [put(cache, name, 10, gone) for name in "abc"]
-    fd = cache.pin(files[0])
-    cache.unpin(files[0])
+    fd = cache.acquire(files[0])
+    cache.release(files[0])
     assert fd >= 0
     put(cache, "d", 10, gone)
     assert gone == ["b"]
-    held = cache.pin(files[2])
+    held = cache.acquire(files[2])
     put(cache, "e", 20, gone)
     assert gone == ["b", "a", "d"]
     assert os.pread(held, 10, 0) == b"c" * 10
@@ -42,7 +42,7 @@ def test_least_recently_used_files_make_room(tmp_path: Path, threads: ThreadPool
     cache.drop(files[2])
     assert os.pread(held, 10, 0) == b"c" * 10
     assert cache.used_bytes == 30
-    cache.unpin(files[2])
+    cache.release(files[2])
     assert cache.used_bytes == 20
     threads.shutdown()
     assert os.listdir(tmp_path / "c") == ["e"]
@@ -53,8 +53,8 @@ def test_a_name_is_free_at_once(tmp_path: Path, threads: ThreadPoolExecutor) -> 
     for _ in range(20):
         cache.drop(put(cache, "a", 10))
         file = put(cache, "a", 10)
-        assert os.pread(cache.pin(file), 10, 0) == b"a" * 10
-        cache.unpin(file)
+        assert os.pread(cache.acquire(file), 10, 0) == b"a" * 10
+        cache.release(file)
         cache.drop(file)
 
 
@@ -62,13 +62,13 @@ def test_a_reservation_waits_for_a_release_or_is_refused(tmp_path: Path, threads
     async def work() -> None:
         cache = DiskCache(tmp_path, 30, 9, threads)
         file = put(cache, "a", 20)
-        cache.pin(file)
+        cache.acquire(file)
         assert await cache.reserve(10, wait=False)
         assert not await cache.reserve(10, wait=False)
         waiting = asyncio.create_task(cache.reserve(10, wait=True))
         await asyncio.sleep(0)
         assert not waiting.done()
-        cache.unpin(file)
+        cache.release(file)
         assert await waiting
         assert cache.used_bytes == 20
         cache.unreserve(10)
@@ -100,5 +100,5 @@ def test_what_an_earlier_run_left_is_found_oldest_first(tmp_path: Path, threads:
         cache.write(name, iter([b"x" * 3]))
         os.utime(tmp_path / name, (number, number))
     (tmp_path / "half.tmp").write_bytes(b"")
-    assert list(cache.found()) == [("c", 3), ("a", 3), ("b", 3)]
+    assert list(cache.existing_files()) == [("c", 3), ("a", 3), ("b", 3)]
     assert not (tmp_path / "half.tmp").exists()

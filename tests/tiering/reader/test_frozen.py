@@ -5,19 +5,19 @@ import pytest
 from kit.clock import FakeClock
 from tierd.base.errors import Archived
 from tierd.remote.errors import ObjectArchived
-from tierd.tiering.reader.frozen import BACKOFF, Frozen
+from tierd.tiering.reader.frozen import BACKOFF, GlacierBackoff
 
 KEY = "t/0/0.log"
 
 
 def test_a_frozen_object_is_asked_for_less_and_less_often_until_it_is_thawed() -> None:
     clock = FakeClock()
-    frozen = Frozen(clock)
+    frozen = GlacierBackoff(clock)
     asked: list[int] = []
     is_thawed = False
 
     def get(key: str = KEY) -> None:
-        with frozen.asking(key):
+        with frozen.guard(key):
             asked.append(clock.monotonic_ms() - begun_ms)
             if not is_thawed:
                 raise ObjectArchived(key, "InvalidObjectState", "thaw it")

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from kit.clock import FakeClock
 from kit.remote_log import FAR, PART, SMALL, RemoteLog, content, run, synthetic
 from tierd.tiering.reader.options import ReaderOptions
-from tierd.tiering.reader.pace import Habit, pace, smallest_range
+from tierd.tiering.reader.pace import ReadHistory, size_read_ahead, smallest_range
 from tierd.tiering.reader.reader import RemoteReader
 
 MIB = 1024 * 1024
@@ -19,11 +19,11 @@ LARGEST = ReaderOptions().range_bytes
 SHARE = ReaderOptions().read_ahead * LARGEST
 
 
-def reads(count: int, size_bytes: int, thought_ms: int) -> Habit:
+def reads(count: int, size_bytes: int, thought_ms: int) -> ReadHistory:
     """Of a reader that took *size_bytes* at a time and came again after *thought_ms*."""
-    habit = Habit().took(size_bytes)
+    habit = ReadHistory().after_response(size_bytes)
     for _ in range(count - 1):
-        habit = habit.came_again(thought_ms).took(size_bytes)
+        habit = habit.after_request(thought_ms).after_response(size_bytes)
     return habit
 
 
@@ -33,35 +33,35 @@ def test_ranges_are_4_to_16_mib() -> None:
 
 
 def test_a_reader_that_just_began_gets_little_and_a_long_fast_one_much() -> None:
-    begun = pace(reads(2, MIB, 5), SHARE, LARGEST)
+    begun = size_read_ahead(reads(2, MIB, 5), SHARE, LARGEST)
     assert (begun.window_bytes, begun.range_bytes) == (8 * MIB, 4 * MIB)
-    middle = pace(reads(6, MIB, 5), SHARE, LARGEST)
+    middle = size_read_ahead(reads(6, MIB, 5), SHARE, LARGEST)
     assert (middle.window_bytes, middle.range_bytes) == (24 * MIB, 8 * MIB)
-    long = pace(reads(100, 8 * MIB, 5), SHARE, LARGEST)
+    long = size_read_ahead(reads(100, 8 * MIB, 5), SHARE, LARGEST)
     assert (long.window_bytes, long.range_bytes) == (112 * MIB, 16 * MIB)
 
 
 def test_a_slow_reader_gets_what_it_reads_in_a_few_seconds_in_small_ranges() -> None:
-    slow = pace(reads(1000, 100_000, 1000), SHARE, LARGEST)
+    slow = size_read_ahead(reads(1000, 100_000, 1000), SHARE, LARGEST)
     assert 300_000 < slow.window_bytes < 500_000
     assert slow.range_bytes == 4 * MIB
-    steady = pace(reads(1000, MIB, 100), SHARE, LARGEST)
+    steady = size_read_ahead(reads(1000, MIB, 100), SHARE, LARGEST)
     assert 38 * MIB < steady.window_bytes < 42 * MIB
 
 
 def test_a_reader_that_becomes_slow_or_fast_is_soon_known_as_such() -> None:
     habit = reads(1000, 8 * MIB, 5)
     for _ in range(30):
-        habit = habit.came_again(2000).took(100_000)
-    assert pace(habit, SHARE, LARGEST).window_bytes < MIB
+        habit = habit.after_request(2000).after_response(100_000)
+    assert size_read_ahead(habit, SHARE, LARGEST).window_bytes < MIB
     for _ in range(30):
-        habit = habit.came_again(10).took(8 * MIB)
-    assert pace(habit, SHARE, LARGEST).window_bytes == 112 * MIB
+        habit = habit.after_request(10).after_response(8 * MIB)
+    assert size_read_ahead(habit, SHARE, LARGEST).window_bytes == 112 * MIB
 
 
 @given(st.integers(0, 1 << 40), st.integers(0, 1 << 40), st.integers(0, 1 << 40), st.integers(0, 1 << 36))
 def test_never_more_than_the_share_and_ranges_within_their_limits(run: int, taken: int, ms: int, share: int) -> None:
-    found = pace(Habit(run, taken, ms), share, LARGEST)
+    found = size_read_ahead(ReadHistory(run, taken, ms), share, LARGEST)
     assert found.window_bytes >= 0
     assert found.window_bytes == 0 or found.window_bytes + found.range_bytes <= share
     assert smallest_range(LARGEST) <= found.range_bytes <= LARGEST
@@ -70,7 +70,7 @@ def test_never_more_than_the_share_and_ranges_within_their_limits(run: int, take
 
 async def settled(reader: RemoteReader) -> None:
     """Nothing is under way any more."""
-    while reader._index_loads or any(slot.landing for slots in reader._pool._segments.values() for slot in slots.all()):
+    while reader._index_loads or any(slot.loading for slots in reader._pool._segments.values() for slot in slots.all()):
         await asyncio.sleep(0)
 
 
@@ -117,7 +117,7 @@ def test_a_slow_bucket_does_not_make_a_reader_slow(tmp_path: Path, max_bytes: in
             assert slice.stop is not None
             content(slice)
             offset, (stream,) = slice.stop, reader._streams._streams.values()
-            assert stream.habit.thought_ms == 0
+            assert stream.history.think_time_ms == 0
         await reader.close()
 
     run(work)
@@ -134,8 +134,8 @@ def test_a_reader_that_has_come_to_the_end_leaves_its_share_to_others(tmp_path: 
             assert slice.stop is not None
             content(slice)
             offset = slice.stop
-            assert reader._streams.active(now_ms=0) <= 1
-        assert reader._streams.active(now_ms=0) == 0
+            assert reader._streams.count_active(now_ms=0) <= 1
+        assert reader._streams.count_active(now_ms=0) == 0
         await reader.close()
 
     run(work)

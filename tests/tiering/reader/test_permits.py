@@ -5,13 +5,13 @@ import asyncio
 import pytest
 
 from kit.remote_log import run
-from tierd.tiering.reader.permits import Permits, Ticket
+from tierd.tiering.reader.permits import DownloadPermits, Ticket
 
 
 class Load:
     """Holds tickets until told, and keeps the order in which they were granted."""
 
-    def __init__(self, permits: Permits) -> None:
+    def __init__(self, permits: DownloadPermits) -> None:
         self.permits = permits
         self.granted: list[str] = []
         self.tasks: dict[str, asyncio.Task[None]] = {}
@@ -40,7 +40,7 @@ async def settle() -> None:
 
 def test_urgent_ones_first_and_each_kind_in_order() -> None:
     async def work() -> None:
-        load = Load(Permits(100, slots=3))
+        load = Load(DownloadPermits(100, slots=3))
         load.ask("a", 60)
         await settle()
         for name, urgent in (("b", False), ("c", False), ("d", True), ("e", True)):
@@ -57,7 +57,7 @@ def test_urgent_ones_first_and_each_kind_in_order() -> None:
 
 def test_read_ahead_leaves_a_slot_to_those_who_wait() -> None:
     async def work() -> None:
-        load = Load(Permits(1000, slots=3))
+        load = Load(DownloadPermits(1000, slots=3))
         for name in "abc":
             load.ask(name, 1)
         await settle()
@@ -73,7 +73,7 @@ def test_read_ahead_leaves_a_slot_to_those_who_wait() -> None:
 
 def test_more_than_everything_counts_as_everything() -> None:
     async def work() -> None:
-        load = Load(Permits(100, slots=9))
+        load = Load(DownloadPermits(100, slots=9))
         load.ask("huge", 5000, urgent=True)
         load.ask("small", 1, urgent=True)
         await settle()
@@ -87,7 +87,7 @@ def test_more_than_everything_counts_as_everything() -> None:
 @pytest.mark.parametrize("victim", ["a", "b"])
 def test_who_gives_up_gives_back(victim: str) -> None:
     async def work() -> None:
-        load = Load(Permits(100, slots=2))
+        load = Load(DownloadPermits(100, slots=2))
         for name in "abc":
             load.ask(name, 100, urgent=True)
         await settle()

@@ -14,10 +14,18 @@ from tierd.base.ids import Uuid
 from tierd.remote.ranges import ByteRange
 from tierd.storage.batch import encode_batch
 from tierd.storage.records import Record
-from tierd.tiering.reader.ahead import Fetch, LoadIndex, SegmentState, Stream, Streams, plan, window_bytes
-from tierd.tiering.reader.extents import Boundaries, Extent, ExtentMap, next_extent
+from tierd.tiering.reader.ahead import (
+    FetchExtent,
+    LoadIndex,
+    ReadStream,
+    ReadStreams,
+    SegmentState,
+    plan_read_ahead,
+    window_bytes,
+)
+from tierd.tiering.reader.extents import BatchBoundaries, Extent, ExtentMap, next_extent
 from tierd.tiering.reader.slots import ExtentName
-from tierd.tiering.reader.table import BatchTable, Walker, walk
+from tierd.tiering.reader.table import BatchTable, BatchTableBuilder, build_batch_table
 
 
 @dataclass(frozen=True)
@@ -35,9 +43,9 @@ class Layout:
     def size_bytes(self) -> int:
         return sum(self.sizes)
 
-    def known(self) -> Boundaries:
+    def known(self) -> BatchBoundaries:
         chosen = [n for n, known in enumerate(self.indexed) if known and n]
-        return Boundaries(100, chosen, [self.starts[n] for n in chosen], self.size_bytes)
+        return BatchBoundaries(100, chosen, [self.starts[n] for n in chosen], self.size_bytes)
 
 
 @st.composite
@@ -64,7 +72,7 @@ def test_extents_fill_a_segment_without_overlap_and_end_where_batches_do(
         if extent.open_end:
             within = [end for end in ends if position < end <= extent.range.stop]
             stop = max(within) if within else min(end for end in ends if end > position)
-            taken.settle(position, stop)
+            taken.set_stop(position, stop)
         else:
             assert extent.range.stop in ends
     assert all(taken.containing(byte) is not None for byte in range(layout.size_bytes))
@@ -80,7 +88,7 @@ def test_boundaries_lead_to_a_batch_at_or_before_the_one_asked_for(layout: Layou
 
 
 def test_a_segment_is_shared_out_evenly() -> None:
-    known = Boundaries(0, range(1000), range(10, 10_010, 10), 10_010)
+    known = BatchBoundaries(0, range(1000), range(10, 10_010, 10), 10_010)
     taken, lengths, position = ExtentMap(), [], 0
     while position < known.size_bytes:
         extent = next_extent(known, taken, position, 3000)
@@ -120,7 +128,7 @@ def test_cut_takes_what_fits(batches: list[tuple[int, int, int]], data: st.DataO
         return
     max_bytes, stop = data.draw(st.integers(0, end + 50)), data.draw(st.integers(0, offset + 2))
     for whole_first in (True, False):
-        cut = table.cut(number, max_bytes, stop, whole_first=whole_first)
+        cut = table.select(number, max_bytes, stop, whole_first=whole_first)
         chosen: list[int] = []
         for n in range(number, len(bases)):
             fits = stops[n] - table.position(number) <= max_bytes or (whole_first and n == number)
@@ -144,7 +152,7 @@ def test_walk_stops_at_every_cut_and_refuses_every_flipped_bit_that_matters() ->
     raw = batch(5) + batch(6) + batch(9)
     whole = len(batch(5))
     for size in range(len(raw)):
-        table = walk(memoryview(raw)[:size], "x", 0, floor=5, ceiling=10)
+        table = build_batch_table(memoryview(raw)[:size], "x", 0, floor=5, ceiling=10)
         assert (table.length if table else 0) == size // whole * whole
     for bit in range(8 * len(raw)):
         changed = bytearray(raw)
@@ -153,7 +161,7 @@ def test_walk_stops_at_every_cut_and_refuses_every_flipped_bit_that_matters() ->
         if at in range(12, 16):
             continue  # the leader epoch: no CRC covers it, readers do not need it
         try:
-            table = walk(memoryview(changed), "x", 0, floor=5, ceiling=10)
+            table = build_batch_table(memoryview(changed), "x", 0, floor=5, ceiling=10)
         except CorruptFile:
             continue
         # A length that reaches beyond the data looks like a batch cut off; a base offset may move within the segment.
@@ -169,7 +177,7 @@ def test_pieces_say_the_same_as_the_whole(values: list[int], cuts: list[int], da
     raw = raw[: data.draw(st.integers(0, len(raw)))]
 
     def outcome(pieces: list[int]) -> object:
-        walker, at = Walker("x", 100, floor=0, ceiling=len(values)), 0
+        walker, at = BatchTableBuilder("x", 100, floor=0, ceiling=len(values)), 0
         try:
             for size in pieces:
                 walker.feed(memoryview(raw)[at : at + size])
@@ -184,11 +192,11 @@ def test_pieces_say_the_same_as_the_whole(values: list[int], cuts: list[int], da
 def test_walk_holds_offsets_to_the_segment() -> None:
     raw = batch(5) + batch(6)
     with pytest.raises(CorruptFile):
-        walk(memoryview(raw), "x", 0, floor=6, ceiling=10)
+        build_batch_table(memoryview(raw), "x", 0, floor=6, ceiling=10)
     with pytest.raises(CorruptFile):
-        walk(memoryview(raw), "x", 0, floor=5, ceiling=6)
+        build_batch_table(memoryview(raw), "x", 0, floor=5, ceiling=6)
     with pytest.raises(CorruptFile):
-        walk(memoryview(batch(6) + batch(5)), "x", 0, floor=0, ceiling=10)
+        build_batch_table(memoryview(batch(6) + batch(5)), "x", 0, floor=0, ceiling=10)
 
 
 @given(st.binary(min_size=16, max_size=16), st.tuples(*[st.integers(1, 99)] * 4))
@@ -211,7 +219,7 @@ def states(*sizes: int, known: bool = True) -> list[SegmentState]:
     return [
         SegmentState(
             replace(segment, base=n, size_bytes=size),
-            Boundaries(0, range(size // 10), range(10, size, 10), size) if known else None,
+            BatchBoundaries(0, range(size // 10), range(10, size, 10), size) if known else None,
             ExtentMap(),
         )
         for n, size in enumerate(sizes)
@@ -220,32 +228,32 @@ def states(*sizes: int, known: bool = True) -> list[SegmentState]:
 
 def test_the_plan_fills_its_window_across_segments_and_only_once() -> None:
     chain = states(1000, 1000, 1000)
-    steps = plan(chain, 500, 900, 200)
-    assert all(isinstance(step, Fetch) for step in steps)
+    steps = plan_read_ahead(chain, 500, 900, 200)
+    assert all(isinstance(step, FetchExtent) for step in steps)
     for step in steps:
-        assert isinstance(step, Fetch)
+        assert isinstance(step, FetchExtent)
         chain[step.segment.base].taken.add(step.extent)
     assert chain[0].taken.containing(499) is None
     assert chain[0].taken.containing(500) == 500
     assert chain[1].taken.containing(399) is not None
     assert chain[1].taken.containing(700) is None
-    assert plan(chain, 500, 900, 200) == []
-    assert plan(chain, 700, 900, 200)
+    assert plan_read_ahead(chain, 500, 900, 200) == []
+    assert plan_read_ahead(chain, 700, 900, 200)
 
 
 def test_the_plan_waits_for_an_index_and_for_an_open_end() -> None:
     known, unknown = states(100, 100), states(100, known=False)
-    steps = plan([known[0], unknown[0]], 0, 1000, 50)
-    assert [type(step) for step in steps] == [Fetch, Fetch, LoadIndex]
-    blind = SegmentState(known[0].segment, Boundaries(0, (), (), 100), ExtentMap())
-    (step,) = plan([blind], 0, 1000, 20)
-    assert isinstance(step, Fetch)
+    steps = plan_read_ahead([known[0], unknown[0]], 0, 1000, 50)
+    assert [type(step) for step in steps] == [FetchExtent, FetchExtent, LoadIndex]
+    blind = SegmentState(known[0].segment, BatchBoundaries(0, (), (), 100), ExtentMap())
+    (step,) = plan_read_ahead([blind], 0, 1000, 20)
+    assert isinstance(step, FetchExtent)
     assert step.extent.open_end
     blind.taken.add(step.extent)
-    assert plan([blind], 0, 1000, 20) == []
-    blind.taken.settle(0, 17)
-    (step,) = plan([blind], 0, 1000, 20)
-    assert isinstance(step, Fetch)
+    assert plan_read_ahead([blind], 0, 1000, 20) == []
+    blind.taken.set_stop(0, 17)
+    (step,) = plan_read_ahead([blind], 0, 1000, 20)
+    assert isinstance(step, FetchExtent)
     assert step.extent.range.start == 17
 
 
@@ -256,18 +264,18 @@ def test_all_readers_together_read_ahead_at_most_half_the_cache() -> None:
 
 
 def test_streams_follow_their_readers_and_the_silent_ones_go() -> None:
-    segment, streams = states(10)[0].segment, Streams(2)
+    segment, streams = states(10)[0].segment, ReadStreams(2)
     for offset in (1, 2, 3):
-        streams.moved(PART, offset * 100, offset, Stream(segment, 0, sequential=True, used_ms=offset * 10_000))
+        streams.advance(PART, offset * 100, offset, ReadStream(segment, 0, sequential=True, used_ms=offset * 10_000))
     assert streams.at(PART, 1) is None
     kept = streams.at(PART, 2)
     assert kept is not None
-    streams.moved(PART, 2, 5, kept)
+    streams.advance(PART, 2, 5, kept)
     assert streams.at(PART, 2) is None
     assert streams.at(PART, 5) is kept
-    assert streams.active(now_ms=25_000) == 2
+    assert streams.count_active(now_ms=25_000) == 2
     kept.used_ms = 40_000
-    assert streams.active(now_ms=45_000) == 1
+    assert streams.count_active(now_ms=45_000) == 1
 
 
 def test_positions_of_a_synthetic_log_ascend() -> None:

@@ -27,7 +27,7 @@ from kit.remote_log import (
 from tierd.remote.indexes import IndexFiles
 from tierd.storage.batch import encode_batch
 from tierd.storage.records import Record
-from tierd.tiering.reader.ahead import MOST_AHEAD
+from tierd.tiering.reader.ahead import MAX_PLANNED_SEGMENTS
 from tierd.tiering.reader.reader import RemoteReader
 
 
@@ -288,7 +288,7 @@ def test_a_sequential_reader_is_read_ahead_of_and_a_random_one_is_not(tmp_path: 
 
     async def settled(reader: RemoteReader) -> None:
         while (
-            any(slot.landing for slots in reader._pool._segments.values() for slot in slots.all())
+            any(slot.loading for slots in reader._pool._segments.values() for slot in slots.all())
             or reader._index_loads
         ):
             await asyncio.sleep(0)
@@ -320,4 +320,4 @@ def test_many_small_segments_cost_a_reader_no_more_than_few(tmp_path: Path) -> N
             assert await read_all(reader, 0, 1) == bodies(log.batches)
 
     run(work)
-    assert log.rows.asked < 300 * 3 * MOST_AHEAD
+    assert log.rows.asked < 300 * 3 * MAX_PLANNED_SEGMENTS

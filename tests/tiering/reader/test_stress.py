@@ -97,7 +97,7 @@ async def others() -> None:
 async def _settled(reader: RemoteReader) -> None:
     """Nothing is under way any more."""
     while True:
-        landing = [slot.landing for slots in reader._pool._segments.values() for slot in slots.all() if slot.landing]
+        landing = [slot.loading for slots in reader._pool._segments.values() for slot in slots.all() if slot.loading]
         under_way = [*landing, *reader._index_loads.values(), *reader._indexes._loading.values()]
         if not under_way:
             return

@@ -4,10 +4,10 @@ import pytest
 
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
-from tierd.storage.batch import walk
+from tierd.storage.batch import iter_batches
 from tierd.storage.header import check_crc
 from tierd.storage.records import iter_records
-from tierd.tiering.restore.bootstrap import BootTopic, with_topics
+from tierd.tiering.restore.bootstrap import BootstrapTopic, with_topics
 
 FORMATTED = bytes.fromhex(
     "000000000000000000000047000000000208ff05c9002000000000000001a22f86327e000001a22f86327effffffffffffff"
@@ -22,19 +22,19 @@ FORMATTED = bytes.fromhex(
 )
 """As `kafka-storage.sh format --standalone` of Kafka 4.3.1 has left it."""
 DIRECTORY = Uuid.parse("pg2V57h6Q-ieqnbLpTHdaA")
-ORDERS = BootTopic(name="orders", topic_id=Uuid(b"\x07" * 16), config={"retention.ms": "-1"}, leader_epochs=[3, 1])
+ORDERS = BootstrapTopic(name="orders", topic_id=Uuid(b"\x07" * 16), config={"retention.ms": "-1"}, leader_epochs=[3, 1])
 
 
 def values(raw: bytes) -> list[bytes | None]:
     return [
         one.value
-        for at, header in walk(raw)
+        for at, header in iter_batches(raw)
         if not header.control
         for one in iter_records(raw[at : at + header.size_bytes], header)
     ]
 
 
-def told(*topics: BootTopic, raw: bytes = FORMATTED) -> bytes:
+def told(*topics: BootstrapTopic, raw: bytes = FORMATTED) -> bytes:
     return with_topics(raw, "bootstrap.checkpoint", 1, DIRECTORY, topics)
 
 
@@ -52,10 +52,12 @@ def test_topics_come_behind_what_is_there() -> None:
 
 
 def test_offsets_go_on_and_the_sums_are_right() -> None:
-    many = [BootTopic(name=f"t{i}", topic_id=ORDERS.topic_id, config={}, leader_epochs=[0] * 600) for i in range(4)]
+    many = [
+        BootstrapTopic(name=f"t{i}", topic_id=ORDERS.topic_id, config={}, leader_epochs=[0] * 600) for i in range(4)
+    ]
     raw = told(*many)
     expected = 0
-    for at, header in walk(raw):
+    for at, header in iter_batches(raw):
         assert header.base_offset == expected
         assert check_crc(raw, at, header.size_bytes)
         expected = header.next_offset

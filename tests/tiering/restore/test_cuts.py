@@ -17,16 +17,16 @@ from kit.verifying import flip, replaced
 from tierd.base.ids import TopicPartition
 from tierd.remote.open import Bucket
 from tierd.storage import names
-from tierd.storage.batch import BatchHeader, walk
+from tierd.storage.batch import BatchHeader, iter_batches
 from tierd.storage.checkpoints import parse_checkpoint
 from tierd.storage.epochs import EpochEntry, parse_epochs
 from tierd.storage.log import Log
-from tierd.storage.producers import Producers
-from tierd.storage.replay import take_in
+from tierd.storage.producers import ProducerStateManager
+from tierd.storage.replay import apply_batch
 from tierd.storage.snapshot import parse_snapshot
 from tierd.storage.txn_rebuild import find_aborted
 from tierd.storage.txnindex import parse_txn_index
-from tierd.tiering.restore.cutting import CutUnknown
+from tierd.tiering.restore.cutting import CutPointUnreadable
 
 
 def recorded(root: Path, variant: str) -> Restoring:
@@ -37,13 +37,13 @@ def recorded(root: Path, variant: str) -> Restoring:
 def batches(variant: str) -> list[tuple[BatchHeader, bytes]]:
     (folder,) = (golden("aiven") / f"local-{variant}").glob("*txn*-0")
     whole = b"".join(path.read_bytes() for path in sorted(folder.glob("*.log")))
-    return [(header, whole[at : at + header.size_bytes]) for at, header in walk(whole)]
+    return [(header, whole[at : at + header.size_bytes]) for at, header in iter_batches(whole)]
 
 
-def producers_of(log: bytes) -> Producers:
-    producers = Producers()
-    for at, header in walk(log):
-        take_in(producers, header, log[at : at + header.size_bytes], 0)
+def producers_of(log: bytes) -> ProducerStateManager:
+    producers = ProducerStateManager()
+    for at, header in iter_batches(log):
+        apply_batch(producers, header, log[at : at + header.size_bytes], 0)
     return producers
 
 
@@ -204,7 +204,7 @@ def test_a_cut_in_what_is_lost_is_refused(tmp_path: Path) -> None:
     store, rows = recorded_bucket("plain")
     replaced(store, next(one.log_key for one in rows.segments if one.base == 60), flip)
     restoring = Restoring(Bucket(store, KEYS, "memory:"), tmp_path)
-    with pytest.raises(CutUnknown, match="cannot find the restore point of plain-0"):
+    with pytest.raises(CutPointUnreadable, match="cannot find the restore point of plain-0"):
         restoring.plan(ends={"plain-0": 90})
     assert [one.log_end for one in restoring.plan(ends={"plain-0": 150}).partitions] == [150]
 

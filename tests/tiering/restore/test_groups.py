@@ -19,7 +19,7 @@ from tierd.storage.batch import encode_batch
 from tierd.storage.disk import PosixDisk
 from tierd.storage.records import Record
 from tierd.tiering.restore.fresh import make_partition
-from tierd.tiering.restore.groups import clamp, find_groups
+from tierd.tiering.restore.groups import clamp_offsets, find_offsets_backup
 
 ONE = GroupOffset("t", None, 0, 3, 1, "why", 1_000)
 NEW = Uuid(b"\x09" * 16)
@@ -32,11 +32,11 @@ def kept(bucket: Bucket, epoch: int, sequence: int, raw: bytes) -> None:
 
 def test_the_newest_file_of_that_time() -> None:
     bucket = bucket_of([])
-    assert find_groups(bucket, None) is None
+    assert find_offsets_backup(bucket, None) is None
     for sequence, taken_ms in enumerate((100, 200, 300)):
         kept(bucket, 1, sequence, encode_groups(taken_ms, [GroupOffsets("g", (ONE,))]))
     kept(bucket, 2, 0, b"broken")
-    found = {until_ms: find_groups(bucket, until_ms) for until_ms in (None, 1_000, 299, 200, 50)}
+    found = {until_ms: find_offsets_backup(bucket, until_ms) for until_ms in (None, 1_000, 299, 200, 50)}
     assert {until_ms: one and one.taken_ms for until_ms, one in found.items()} == {
         None: 300,
         1_000: 300,
@@ -60,7 +60,7 @@ def test_offsets_end_with_their_logs(tmp_path: Path) -> None:
         replace(ONE, topic="other"),
     )
     file = GroupFile(7, (GroupOffsets("g", rows), GroupOffsets("h", rows[-1:])))
-    found = clamp(file, plan, {part.topic_id: NEW}, 9_000)
+    found = clamp_offsets(file, plan, {part.topic_id: NEW}, 9_000)
     assert (found.set_back, found.dropped, found.offsets, found.taken_ms) == (1, 4, 3, 7)
     (group,) = found.groups
     moved = replace(ONE, topic_id=NEW, commit_ms=9_000)
@@ -76,7 +76,7 @@ def test_a_later_format_is_not_passed_over() -> None:
     kept(bucket, 1, 0, encode_groups(100, []))
     kept(bucket, 1, 1, zstandard.compress(b'{"version":9,"taken_ms":1}\n{"offsets":0}\n'))
     with pytest.raises(NewerFormat):
-        find_groups(bucket, None)
+        find_offsets_backup(bucket, None)
 
 
 def test_its_partition_is_made_once(tmp_path: Path) -> None:

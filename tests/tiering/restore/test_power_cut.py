@@ -17,13 +17,13 @@ from tierd.storage.batch import encode_batch
 from tierd.storage.disk import PosixDisk
 from tierd.storage.records import Record
 from tierd.tiering.restore.fresh import make_partition
-from tierd.tiering.restore.plan import Plan
+from tierd.tiering.restore.plan import RestorePlan
 
 GROUPS = TopicPartition("__consumer_offsets", 7)
 COMMIT = encode_batch([Record(0, 1, b"key", b"value")])
 
 
-def work(restoring: Restoring, disk: Disk, plan: Plan) -> None:
+def work(restoring: Restoring, disk: Disk, plan: RestorePlan) -> None:
     restoring.disk = disk
     end = make_partition(disk, restoring.to, GROUPS, Uuid(b"\1" * 16), [COMMIT])
     restoring.run(plan, {GROUPS: end})

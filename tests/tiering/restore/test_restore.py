@@ -16,7 +16,7 @@ from kit.restoring import Dying, Restoring, files
 from kit.tierer_bench import KEYS as OURS
 from kit.tierer_bench import Bench, drive, who
 from kit.verifying import flip, replaced
-from tierd.base.errors import DiskFull, RemoteUnavailable, StartRefused, Usage
+from tierd.base.errors import DiskFull, RemoteUnavailable, StartRefused, UsageError
 from tierd.base.ids import TopicPartition
 from tierd.remote.errors import KeyMissing
 from tierd.remote.keyring import NO_KEYS, KeyRing
@@ -27,8 +27,8 @@ from tierd.storage.checkpoints import parse_checkpoint
 from tierd.storage.disk import PosixDisk
 from tierd.storage.epochs import parse_epochs
 from tierd.storage.metadata import parse_partition_metadata
-from tierd.tiering.restore.journal import Asked, Journal
-from tierd.tiering.restore.partition import Lost
+from tierd.tiering.restore.journal import RestoreJournal, RestoreRequest
+from tierd.tiering.restore.partition import LostRange
 
 CHECKPOINTS = {
     names.CLEAN_SHUTDOWN,
@@ -116,7 +116,7 @@ def test_offsets_are_not_given_out_again(tmp_path: Path) -> None:
     store.delete([keys(store, 180)[".indexes"]])
     (restored,) = restoring()
     assert restored.log_end == 240
-    assert restored.lost == (Lost(180, 240, "no segment has these offsets"),)
+    assert restored.lost == (LostRange(180, 240, "no segment has these offsets"),)
     assert (restoring.to / "plain-0" / names.log_file(240)).read_bytes() == b""
     assert checkpoint(restoring, names.RECOVERY_POINT_CHECKPOINT) == {PLAIN: 240}
 
@@ -190,7 +190,7 @@ def test_it_may_end_at_any_step(tmp_path: Path) -> None:
 def test_another_topic_of_the_name_is_not_taken_for_it(tmp_path: Path) -> None:
     restoring, _ = recorded(tmp_path)
     restoring()
-    restoring.journal = Journal(asked=Asked(url=restoring.bucket.url))
+    restoring.journal = RestoreJournal(asked=RestoreRequest(url=restoring.bucket.url))
     with pytest.raises(StartRefused, match="belongs to another topic"):
         restoring()
 
@@ -213,7 +213,7 @@ def test_without_the_key_nothing_counts_as_lost(tmp_path: Path) -> None:
 def test_only_what_is_asked_for(tmp_path: Path) -> None:
     restoring, _ = recorded(tmp_path)
     assert [one.topic.name for one in restoring.plan("plain").topics] == ["plain"]
-    with pytest.raises(Usage, match="no topic 'plane': did you mean plain"):
+    with pytest.raises(UsageError, match="no topic 'plane': did you mean plain"):
         restoring.plan("plane")
     with pytest.raises(StartRefused, match="contains no topic to restore"):
         Restoring(Bucket(MemoryStore(FakeClock()), KEYS, "memory:"), tmp_path).plan()

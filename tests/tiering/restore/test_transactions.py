@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tierd.tiering.restore.transactions import Transaction, settle
+from tierd.tiering.restore.transactions import Transaction, find_consistent_cuts
 
 
 @dataclass
@@ -99,7 +99,7 @@ def made(deeds: Sequence[tuple[int, int]], *, raises: bool, ahead_ms: int = 0) -
 def test_the_highest_offsets_without_a_part_of_a_transaction(deeds: list[tuple[int, int]], asked: list[int]) -> None:
     history = made(deeds, raises=True)
     cuts = {part: min(asked[part], end) for part, end in history.ends.items()}
-    assert settle(cuts, history.logs) == history.truth(cuts)
+    assert find_consistent_cuts(cuts, history.logs) == history.truth(cuts)
 
 
 @given(DEEDS, st.lists(st.integers(0, 20), min_size=3, max_size=3), st.sampled_from([0, -1_000_000, 1_000_000]))
@@ -107,7 +107,7 @@ def test_epochs_that_stay(deeds: list[tuple[int, int]], asked: list[int], ahead_
     """As older clients have it: times tell, and more may go than must, but never a part, whatever their clock says."""
     history = made(deeds, raises=False, ahead_ms=ahead_ms)
     cuts = {part: min(asked[part], end) for part, end in history.ends.items()}
-    settled = settle(cuts, history.logs)
+    settled = find_consistent_cuts(cuts, history.logs)
     truth = history.truth(cuts)
     assert all(settled[part] <= truth[part] for part in cuts)
     if not ahead_ms and not history.open:
@@ -126,7 +126,10 @@ def test_transactions_of_other_times_and_producers_are_others() -> None:
     later = replace(one, ended_ms=900_000)
     stranger = replace(one, producer_id=2)
     for other in (later, stranger):
-        assert settle({"a": 7, "b": 20}, {"a": [one], "b": [other]}) == {"a": 5, "b": 20}
-    assert settle({"a": 7, "b": 20}, {"a": [one], "b": [replace(one, ended_ms=1_500)]}) == {"a": 5, "b": 5}
+        assert find_consistent_cuts({"a": 7, "b": 20}, {"a": [one], "b": [other]}) == {"a": 5, "b": 20}
+    assert find_consistent_cuts({"a": 7, "b": 20}, {"a": [one], "b": [replace(one, ended_ms=1_500)]}) == {
+        "a": 5,
+        "b": 5,
+    }
     fenced = replace(one, ended_epoch=1, ended_ms=1_500)
-    assert settle({"a": 7, "b": 20}, {"a": [one], "b": [fenced]}) == {"a": 5, "b": 20}
+    assert find_consistent_cuts({"a": 7, "b": 20}, {"a": [one], "b": [fenced]}) == {"a": 5, "b": 20}

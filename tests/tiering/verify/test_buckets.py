@@ -35,7 +35,7 @@ def test_a_bucket_that_kafka_wrote_is_whole(tmp_path: Path, variant: str) -> Non
     report = look()
     assert (report.verdict, reasons(report)) == (Verdict.OK, "")
     assert report.archive_id is None
-    (one,) = report.standing.reports
+    (one,) = report.checkpoint.reports
     assert isinstance(one, PartitionReport)
     assert one.looked_into == one.segments >= 3
     assert not (tmp_path / "bucket" / ".tierd-meta").exists()

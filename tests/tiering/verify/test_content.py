@@ -12,13 +12,13 @@ from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
 from tierd.remote.indexes import IndexFiles
 from tierd.remote.manifest import EpochStart
-from tierd.storage.batch import walk
+from tierd.storage.batch import iter_batches
 from tierd.storage.epochs import parse_epochs
 from tierd.storage.header import BatchHeader
 from tierd.storage.index import ENTRY_BYTES
 from tierd.storage.snapshot import HEAD_BYTES
 from tierd.storage.timeindex import ENTRY_BYTES as TIME_BYTES
-from tierd.tiering.verify.content import Pieces, Told, check_content
+from tierd.tiering.verify.content import ExpectedSegment, ForwardReader, check_content
 from tierd.tiering.verify.verdicts import Finding, Verdict
 
 RECORDED = partitions("kafka", "clean")
@@ -34,13 +34,13 @@ class Segment:
             return path.read_bytes() if path.exists() else b""
 
         self.log = file(".log")
-        self.batches: list[tuple[int, BatchHeader]] = list(walk(self.log))
+        self.batches: list[tuple[int, BatchHeader]] = list(iter_batches(self.log))
         epochs = parse_epochs((folder / "leader-epoch-checkpoint").read_bytes())
         before = [one for one in epochs if one.start_offset <= base]
         inside = [one for one in epochs if base < one.start_offset < next_base]
         starts = [EpochStart(before[-1].epoch, base)] if before else []
         largest = max((header.max_timestamp_ms for _, header in self.batches), default=-1)
-        self.told = Told(
+        self.told = ExpectedSegment(
             log_key="x.log",
             indexes_key="x.indexes",
             segment_id=Uuid(bytes(16)),
@@ -91,7 +91,7 @@ def test_what_kafka_wrote_is_whole(folder: Path) -> None:
 def test_pieces_go_forward_and_let_go() -> None:
     data = bytes(range(256)) * 40
     for size in (1, 7, 300, 20_000):
-        stream = Pieces(pieces(data, size))
+        stream = ForwardReader(pieces(data, size))
         for start, length in ((0, 10), (5, 300), (5, 10), (4000, 50), (10_230, 100), (20_000, 5)):
             assert bytes(stream.read(start, length)) == data[start : start + length]
 

@@ -13,10 +13,10 @@ from tierd.remote.keys import Keys
 from tierd.remote.open import Bucket
 from tierd.storage.disk import PosixDisk
 from tierd.tiering.segments import RemoteSegment
-from tierd.tiering.verify.run import NothingThere
+from tierd.tiering.verify.run import EmptyBucket
 from tierd.tiering.verify.spending import Budget, CountedStore
-from tierd.tiering.verify.standing import keep, load
-from tierd.tiering.verify.verdicts import Verdict, in_sample
+from tierd.tiering.verify.standing import load_checkpoint, save_checkpoint
+from tierd.tiering.verify.verdicts import Verdict, is_in_sample
 
 
 def test_a_budget_ends_a_run_and_the_next_ones_finish_it(tmp_path: Path) -> None:
@@ -28,13 +28,13 @@ def test_a_budget_ends_a_run_and_the_next_ones_finish_it(tmp_path: Path) -> None
             assert report.verdict is Verdict.FAILURE, "what an earlier run has found is told, too"
             if report.complete:
                 break
-            assert report.standing.cursor is not None
-            offsets.append(report.standing.cursor.offset)
-            assert told(report)[-1][2] == report.standing.cursor.offset
+            assert report.checkpoint.cursor is not None
+            offsets.append(report.checkpoint.cursor.offset)
+            assert told(report)[-1][2] == report.checkpoint.cursor.offset
         assert report.complete
         assert offsets == sorted(set(offsets))
         assert 1 < len(offsets) < len(rows)
-        (one,) = report.standing.reports
+        (one,) = report.checkpoint.reports
         assert one.looked_into == len(rows)
         assert told(report)[-1] == (Verdict.OK, told(report)[-1][1], rows[-1].next_base)
 
@@ -57,9 +57,9 @@ def test_samples_take_turns(tmp_path: Path) -> None:
     def work(bench: Bench, look: Looked, rows: list[RemoteSegment]) -> None:
         read = set()
         bench.store.before = lambda operation, key: read.add(key) if key.endswith(".log") else None
-        looked = [look(replace(DEEP, percent=25.0)).standing.reports[0].looked_into for _ in range(4)]
+        looked = [look(replace(DEEP, percent=25.0)).checkpoint.reports[0].looked_into for _ in range(4)]
         assert read == {row.log_key for row in rows}
-        sampled = [sum(in_sample(row.segment_id, 25.0, turn) for row in rows) for turn in range(4)]
+        sampled = [sum(is_in_sample(row.segment_id, 25.0, turn) for row in rows) for turn in range(4)]
         assert sum(sampled) == len(rows)
         assert looked == [max(count, 1) for count in sampled]
         assert look.kept is not None
@@ -95,12 +95,12 @@ def test_the_standing_survives_a_file(tmp_path: Path) -> None:
         look(budget=Budget(requests=20))
         assert look.kept is not None
         file = tmp_path / "verify.json"
-        assert load(file) is None
-        keep(PosixDisk(), file, look.kept)
-        assert load(file) == look.kept
+        assert load_checkpoint(file) is None
+        save_checkpoint(PosixDisk(), file, look.kept)
+        assert load_checkpoint(file) == look.kept
         file.write_bytes(b"{")
         with pytest.raises(CorruptFile):
-            load(file)
+            load_checkpoint(file)
 
     with_copy(tmp_path, work)
 
@@ -127,7 +127,7 @@ def test_nothing_is_written_through_a_counted_store(tmp_path: Path) -> None:
 
 def test_another_prefix_is_not_taken_for_a_whole_archive(tmp_path: Path) -> None:
     def work(bench: Bench, look: Looked, rows: list[RemoteSegment]) -> None:
-        with pytest.raises(NothingThere, match="no tierd archive and no segments"):
+        with pytest.raises(EmptyBucket, match="no tierd archive and no segments"):
             Looked(Bucket(bench.store, Keys("q/"), "memory:q/"))()
 
     with_copy(tmp_path, work)

@@ -15,7 +15,7 @@ from kit.folder_tier import view_of
 from kit.remote_log import content
 from kit.tierer_bench import KEYS, SETTINGS, drive, who
 from kit.verifying import DEEP, FRESH, Looked, reasons, told, topic_of
-from tierd.base.errors import Usage
+from tierd.base.errors import UsageError
 from tierd.base.ids import Uuid
 from tierd.remote.crc import crc32c
 from tierd.remote.heads import ALL_OFFSETS, HEAD, read_head
@@ -23,7 +23,7 @@ from tierd.remote.open import Bucket
 from tierd.storage.batch import encode_batch
 from tierd.storage.records import Record
 from tierd.tiering.reader import ReaderOptions, RemoteReader
-from tierd.tiering.suspects import damage
+from tierd.tiering.suspects import find_corruption
 from tierd.tiering.verify.verdicts import Verdict
 
 OK, WARNING, FAILURE = Verdict
@@ -131,7 +131,9 @@ def test_source_indexes_prove_a_truncation(tmp_path, capsys, offset_index, topic
         assert problems(bench, FRESH) == [(FAILURE, 10, 20)]
         assert restore(bench, capsys)[0] == 1
         row = bench.catalog.segments(view.id)[1]
-        assert damage(bench.tierer.state.bucket, row) is None, "uploading the same segment again would repair nothing"
+        assert find_corruption(bench.tierer.context.bucket, row) is None, (
+            "uploading the same segment again would repair nothing"
+        )
 
     drive(tmp_path, work)
 
@@ -154,7 +156,7 @@ def test_loss_known_to_the_broker_fails_until_it_is_accepted(tmp_path, capsys):
         assert problems(bench, DEEP) == problems(bench, FRESH) == [(FAILURE, 14, 20)]
         accept = bench.tierer.gaps.accept
         for start, stop in ((13, 20), (0, 3)):
-            with pytest.raises(Usage):
+            with pytest.raises(UsageError):
                 await accept("t", 0, start, stop, who="ada", why="too many", dry=False)
         await accept("t", 0, 14, 20, who="ada", why="disk failure", dry=False)
         assert problems(bench, DEEP) == problems(bench, FRESH) == [(WARNING, 14, 20)]
@@ -177,7 +179,7 @@ def test_topic_that_was_compacted_earlier_does_not_fail(tmp_path):
         bench.local.set(view.id, settings=SETTINGS, cleaned_to=None)
         await bench.tierer.publisher.tick()
         assert problems(bench, DEEP) == [(WARNING, 0, 30)]
-        bench.catalog.touch_head(view.id)
+        bench.catalog.mark_head_dirty(view.id)
         await bench.tierer.publisher.tick()
         assert compacted_below() == 30
         assert problems(bench, DEEP) == problems(bench, FRESH) == [(WARNING, 0, 30)]
@@ -201,7 +203,7 @@ def test_smallest_sample_checks_one_segment_and_all_record_counts(tmp_path):
         await archive(bench, write_without(tmp_path, range(10, 20), bases=(0, 20)), adopted=False)
         verify = Looked(Bucket(bench.store, KEYS, "memory:"))
         reports = [verify(replace(DEEP, percent=0.001)) for _ in range(2)]
-        assert [(one.complete, one.standing.reports[0].looked_into) for one in reports] == [(True, 1)] * 2
+        assert [(one.complete, one.checkpoint.reports[0].looked_into) for one in reports] == [(True, 1)] * 2
         assert [told(one)[0] for one in reports] == [(OK, 0, 10), (FAILURE, 0, 20)], "each run takes another segment"
 
     drive(tmp_path, work)

@@ -11,23 +11,23 @@ from tierd.remote import crc
 from tierd.remote.heads import HEAD, Gap, read_head
 from tierd.remote.manifest import encode_manifest, parse_manifest
 from tierd.tiering.segments import RemoteSegment
-from tierd.tiering.verify.standing import Standing
+from tierd.tiering.verify.standing import VerifyCheckpoint
 from tierd.tiering.verify.verdicts import Verdict
 
 
 @pytest.mark.parametrize("fresh", [FRESH, DEEP], ids=["stated", "deep"])
-def test_a_bucket_that_is_whole(tmp_path: Path, fresh: Standing) -> None:
+def test_a_bucket_that_is_whole(tmp_path: Path, fresh: VerifyCheckpoint) -> None:
     def work(bench: Bench, look: Looked, rows: list[RemoteSegment]) -> None:
         report = look(fresh)
         assert report.verdict is Verdict.OK
         assert report.complete
         assert told(report) == [(Verdict.OK, 0, rows[-1].next_base)]
-        (one,) = report.standing.reports
+        (one,) = report.checkpoint.reports
         assert (one.segments, one.looked_into) == (len(rows), len(rows))
         assert look.seen[-1].segments_done == len(rows)
-        assert report.standing.requests >= 3 * len(rows)
+        assert report.checkpoint.requests >= 3 * len(rows)
         data = sum(row.size_bytes + row.indexes_bytes for row in rows)
-        assert (report.standing.bytes >= data) is fresh.deep
+        assert (report.checkpoint.bytes >= data) is fresh.deep
 
     with_copy(tmp_path, work)
 
@@ -53,7 +53,7 @@ def test_an_object_that_is_gone(tmp_path: Path, kind: str, named: bool) -> None:
 
 @pytest.mark.parametrize("kind", [".log", ".indexes", ".rsm-manifest"])
 @pytest.mark.parametrize("fresh", [FRESH, DEEP], ids=["stated", "deep"])
-def test_an_object_that_is_shorter(tmp_path: Path, kind: str, fresh: Standing) -> None:
+def test_an_object_that_is_shorter(tmp_path: Path, kind: str, fresh: VerifyCheckpoint) -> None:
     def work(bench: Bench, look: Looked, rows: list[RemoteSegment]) -> None:
         replaced(bench.store, rows[1].stem + kind, lambda raw: raw[:-1])
         report = look(fresh)
@@ -64,7 +64,7 @@ def test_an_object_that_is_shorter(tmp_path: Path, kind: str, fresh: Standing) -
 
 @pytest.mark.parametrize("kind", [".log", ".indexes"])
 @pytest.mark.parametrize("fresh", [FRESH, DEEP], ids=["stated", "deep"])
-def test_bytes_that_changed_in_place(tmp_path: Path, kind: str, fresh: Standing) -> None:
+def test_bytes_that_changed_in_place(tmp_path: Path, kind: str, fresh: VerifyCheckpoint) -> None:
     def work(bench: Bench, look: Looked, rows: list[RemoteSegment]) -> None:
         replaced(bench.store, rows[1].stem + kind, flip)
         report = look(fresh)
@@ -150,7 +150,7 @@ def test_documents_that_do_not_parse(tmp_path: Path, which: str) -> None:
         keys = {
             "head": KEYS.head(rows[0].topic, rows[0].part.topic_id, 0),
             "topic": KEYS.topic_file(rows[0].topic, rows[0].part.topic_id),
-            "claim": KEYS.owner(bench.tierer.state.claim.epoch),
+            "claim": KEYS.owner(bench.tierer.context.claim.epoch),
             "archive": KEYS.archive,
         }
         bench.store.put(keys[which], b"{", crc32c=crc.crc32c(b"{"))
@@ -171,7 +171,7 @@ def test_a_deleted_topic_is_not_looked_at(tmp_path: Path) -> None:
         bench.store.delete([rows[1].log_key])
         report = look()
         assert report.verdict is Verdict.OK
-        assert report.standing.reports == ()
+        assert report.checkpoint.reports == ()
 
     with_copy(tmp_path, work)
 

@@ -26,9 +26,9 @@ def test_one_without_conditional_writes_is_refused(tmp_path: Path) -> None:
 
     async def run() -> None:
         one = Neighbour(tmp_path, Unconditional(SystemClock()), tmp_path / "data", 1, "127.0.0.1:1", "*")
-        one.tierer.state.bucket = replace(one.bucket, url="s3://old/")
+        one.tierer.context.bucket = replace(one.bucket, url="s3://old/")
         with pytest.raises(StartRefused, match="no conditional writes"):
-            await one.tierer.enter()
+            await one.tierer.join_archive()
         assert not list(one.store.list(""))
         await one.close()
 

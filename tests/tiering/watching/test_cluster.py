@@ -12,11 +12,11 @@ from kit.cluster import Cluster, running
 from kit.kafka import START_S
 from kit.ports import free_ports
 from kit.tiers import until
-from tierd.base.errors import Usage
+from tierd.base.errors import UsageError
 from tierd.base.ids import TopicPartition
 from tierd.tiering.watching import cluster as asking
-from tierd.tiering.watching.cluster import ClusterSilent
-from tierd.tiering.watching.values import Ends
+from tierd.tiering.watching.cluster import ClusterUnavailable
+from tierd.tiering.watching.values import EndOffsets
 
 
 @pytest.fixture(scope="module")
@@ -26,8 +26,8 @@ def kafka(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 @pytest.fixture(scope="module")
-def asked(kafka: Cluster) -> asking.Cluster:
-    return asking.Cluster({"bootstrap.servers": kafka.bootstrap}, FakeClock())
+def asked(kafka: Cluster) -> asking.ClusterClient:
+    return asking.ClusterClient({"bootstrap.servers": kafka.bootstrap}, FakeClock())
 
 
 def _produce(kafka: Cluster, topic: str, value: bytes, address: str = "") -> None:
@@ -37,13 +37,13 @@ def _produce(kafka: Cluster, topic: str, value: bytes, address: str = "") -> Non
 
 
 @pytest.mark.kafka
-def test_a_new_leader_gives_its_own_epoch(kafka: Cluster, asked: asking.Cluster) -> None:
+def test_a_new_leader_gives_its_own_epoch(kafka: Cluster, asked: asking.ClusterClient) -> None:
     topic_id = kafka.create("moving", partitions=2)
     _produce(kafka, "moving", b"one")
     part = TopicPartition("moving", 0)
     for node in (1, 2, 3):
         led = kafka.lead("moving", 0, node)
-        new = Ends(high_watermark=1, last_stable=1, leader_epoch=led.leader_epoch)
+        new = EndOffsets(high_watermark=1, last_stable=1, leader_epoch=led.leader_epoch)
         until("the brokers know, too", lambda new=new: asked.ends([part]).get(part) == new, timeout_s=5)
         topic = asked.topics({"moving": topic_id})["moving"]
         assert (topic.id, topic.compacted, len(topic.partitions)) == (topic_id, False, 2)
@@ -52,7 +52,9 @@ def test_a_new_leader_gives_its_own_epoch(kafka: Cluster, asked: asking.Cluster)
 
 
 @pytest.mark.kafka
-def test_what_an_open_transaction_has_written_is_readable_and_not_stable(kafka: Cluster, asked: asking.Cluster) -> None:
+def test_what_an_open_transaction_has_written_is_readable_and_not_stable(
+    kafka: Cluster, asked: asking.ClusterClient
+) -> None:
     kafka.create("open", partitions=1)
     _produce(kafka, "open", b"before")
     producer = transactions.producer(kafka.bootstrap, "holds-it-open")
@@ -67,7 +69,7 @@ def test_what_an_open_transaction_has_written_is_readable_and_not_stable(kafka: 
 
 
 @pytest.mark.kafka
-def test_a_topic_that_was_made_again_has_another_id(kafka: Cluster, asked: asking.Cluster) -> None:
+def test_a_topic_that_was_made_again_has_another_id(kafka: Cluster, asked: asking.ClusterClient) -> None:
     first = kafka.create("again")
     assert asked.topics({"again": first})["again"].id == first
     kafka.delete("again")
@@ -80,7 +82,7 @@ def test_a_topic_that_was_made_again_has_another_id(kafka: Cluster, asked: askin
 
 
 @pytest.mark.kafka
-def test_an_unclean_election_is_a_new_epoch_with_an_earlier_end(kafka: Cluster, asked: asking.Cluster) -> None:
+def test_an_unclean_election_is_a_new_epoch_with_an_earlier_end(kafka: Cluster, asked: asking.ClusterClient) -> None:
     topic_id = kafka.create("forgetful", min_insync_replicas=1)
     part = TopicPartition("forgetful", 0)
     kafka.reassign("forgetful", 0, [1, 2])
@@ -106,23 +108,23 @@ def test_an_unclean_election_is_a_new_epoch_with_an_earlier_end(kafka: Cluster, 
 
 def test_silence_is_told_with_its_reason() -> None:
     (port,) = free_ports(1)
-    silent = asking.Cluster({"bootstrap.servers": f"127.0.0.1:{port}"}, FakeClock(), timeout_s=1)
-    with pytest.raises(ClusterSilent, match=f"at 127.0.0.1:{port}: .*Connection refused"):
+    silent = asking.ClusterClient({"bootstrap.servers": f"127.0.0.1:{port}"}, FakeClock(), timeout_s=1)
+    with pytest.raises(ClusterUnavailable, match=f"at 127.0.0.1:{port}: .*Connection refused"):
         silent.topics({})
     assert silent.ends([TopicPartition("any", 0)]) == {}
 
 
 def test_a_property_that_its_client_does_not_know_is_refused() -> None:
-    with pytest.raises(Usage, match=r"watch\.client: .*nonsense"):
-        asking.Cluster({"bootstrap.servers": "127.0.0.1:1", "nonsense": "1"}, FakeClock())
+    with pytest.raises(UsageError, match=r"watch\.client: .*nonsense"):
+        asking.ClusterClient({"bootstrap.servers": "127.0.0.1:1", "nonsense": "1"}, FakeClock())
 
 
 @pytest.mark.e2e
 def test_passwords_and_certificates_are_passed_on(tmp_path: Path) -> None:
     with secured.running(tmp_path) as broker:
         properties = broker.librdkafka("BOTH", "SCRAM-SHA-512")
-        known = asking.Cluster(properties, FakeClock())
+        known = asking.ClusterClient(properties, FakeClock())
         assert known.topics({}) == {}
-        stranger = asking.Cluster({**properties, "sasl.password": "wrong"}, FakeClock(), timeout_s=2)
-        with pytest.raises(ClusterSilent, match="uthentication"):
+        stranger = asking.ClusterClient({**properties, "sasl.password": "wrong"}, FakeClock(), timeout_s=2)
+        with pytest.raises(ClusterUnavailable, match="uthentication"):
             stranger.topics({})

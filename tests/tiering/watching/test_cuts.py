@@ -14,13 +14,13 @@ from tierd.config.topic import TopicSettings
 from tierd.remote.memory import MemoryStore
 from tierd.remote.open import Bucket
 from tierd.storage import names
-from tierd.storage.batch import walk
+from tierd.storage.batch import iter_batches
 from tierd.storage.disk import PosixDisk
 from tierd.storage.snapshot import parse_snapshot
 from tierd.storage.txnindex import parse_txn_index
-from tierd.tiering.intake import list_segments, row_of
+from tierd.tiering.intake import list_segments, load_row
 from tierd.tiering.segments import RemoteSegment
-from tierd.tiering.watching.cuts import cut_out, fetch_good_part
+from tierd.tiering.watching.cuts import download_valid_prefix, extract_range
 
 RECORDED = golden("kafka") / "clean" / "txn-0"
 
@@ -30,13 +30,13 @@ def test_the_end_of_a_segment_is_its_last_batches_with_their_aborts(tmp_path: Pa
     segment = next(one for one in view.closed if (RECORDED / names.txn_index_file(one.base)).exists())
     raw = (RECORDED / names.log_file(segment.base)).read_bytes()
     aborts = parse_txn_index((RECORDED / names.txn_index_file(segment.base)).read_bytes())
-    for header in [header for _, header in walk(raw)][1:]:
+    for header in [header for _, header in iter_batches(raw)][1:]:
         start, folder = header.base_offset, tmp_path / str(header.base_offset)
-        cut = cut_out(PosixDisk(), RECORDED, folder, segment, start, segment.next_base)
+        cut = extract_range(PosixDisk(), RECORDED, folder, segment, start, segment.next_base)
         made = (folder / names.log_file(start)).read_bytes()
         assert (cut.base, cut.next_base, cut.size_bytes) == (start, segment.next_base, len(made))
         assert raw.endswith(made)
-        assert next(found for _, found in walk(made)).base_offset == start
+        assert next(found for _, found in iter_batches(made)).base_offset == start
         path = folder / names.txn_index_file(start)
         left = parse_txn_index(path.read_bytes()) if path.exists() else []
         assert left == [one for one in aborts if one.marker_offset >= start]
@@ -47,10 +47,10 @@ def test_the_middle_of_a_segment_has_the_aborts_and_open_transactions_of_its_own
     closed = view_of(RECORDED, TopicSettings()).closed
     segment = next(one for one in closed if (RECORDED / names.txn_index_file(one.base)).exists())
     abort, *_ = parse_txn_index((RECORDED / names.txn_index_file(segment.base)).read_bytes())
-    headers = [header for _, header in walk((RECORDED / names.log_file(segment.base)).read_bytes())]
+    headers = [header for _, header in iter_batches((RECORDED / names.log_file(segment.base)).read_bytes())]
     start, stop = headers[1].base_offset, abort.marker_offset
-    cut_out(PosixDisk(), RECORDED, tmp_path, segment, start, stop)
-    made = [header for _, header in walk((tmp_path / names.log_file(start)).read_bytes())]
+    extract_range(PosixDisk(), RECORDED, tmp_path, segment, start, stop)
+    made = [header for _, header in iter_batches((tmp_path / names.log_file(start)).read_bytes())]
     assert made == [header for header in headers[1:] if header.base_offset < stop]
     assert not (tmp_path / names.txn_index_file(start)).exists()
     producers = parse_snapshot((tmp_path / names.snapshot_file(stop)).read_bytes())
@@ -61,9 +61,9 @@ def test_no_batch_is_cut_through(tmp_path: Path) -> None:
     recorded = golden("kafka") / "clean" / "codec-none-0"
     segment = view_of(recorded, TopicSettings()).closed[0]
     raw = (recorded / names.log_file(segment.base)).read_bytes()
-    long = next(header for _, header in walk(raw) if header.next_offset - header.base_offset > 1)
+    long = next(header for _, header in iter_batches(raw) if header.next_offset - header.base_offset > 1)
     with pytest.raises(CorruptFile, match="a batch spans offset"):
-        cut_out(PosixDisk(), recorded, tmp_path / "cut", segment, long.base_offset + 1, segment.next_base)
+        extract_range(PosixDisk(), recorded, tmp_path / "cut", segment, long.base_offset + 1, segment.next_base)
 
 
 def test_the_beginning_of_a_segment_comes_out_of_the_bucket(tmp_path: Path) -> None:
@@ -74,7 +74,7 @@ def test_the_beginning_of_a_segment_comes_out_of_the_bucket(tmp_path: Path) -> N
         made.data(1000 + at)
     made.copied(store, (0, 3), (3, 8))
     before, torn = _remotes(bucket, made)
-    cut = fetch_good_part(bucket, PosixDisk(), tmp_path / "log", tmp_path / "cut", torn, 6, before)
+    cut = download_valid_prefix(bucket, PosixDisk(), tmp_path / "log", tmp_path / "cut", torn, 6, before)
     assert (tmp_path / "cut" / names.log_file(3)).read_bytes() == made.log(3, 6)
     assert (cut.base, cut.next_base, cut.size_bytes) == (3, 6, len(made.log(3, 6)))
     assert (tmp_path / "cut" / names.snapshot_file(6)).exists()
@@ -82,5 +82,7 @@ def test_the_beginning_of_a_segment_comes_out_of_the_bucket(tmp_path: Path) -> N
 
 def _remotes(bucket: Bucket, made: MadePartition) -> list[RemoteSegment]:
     folder = bucket.keys.partition_folder(made.topic, made.topic_id, made.partition)
-    rows = [row_of(bucket.store, bucket.keys, found, {}) for found in list_segments(bucket.store, bucket.keys, folder)]
+    rows = [
+        load_row(bucket.store, bucket.keys, found, {}) for found in list_segments(bucket.store, bucket.keys, folder)
+    ]
     return [row.remote for row in rows if row is not None]

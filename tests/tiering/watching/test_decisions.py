@@ -8,32 +8,32 @@ import pytest
 
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.storage.view import SegmentView
-from tierd.tiering.watching.backlog import Behind, Pace, backlog
-from tierd.tiering.watching.ends import EndsBook
-from tierd.tiering.watching.known import Known
-from tierd.tiering.watching.telling import Telling, followed
-from tierd.tiering.watching.values import ClusterTopic, Ends, Placement, Replica, Stock
-from tierd.tiering.watching.views import across, in_a_row
+from tierd.tiering.watching.backlog import PartitionBacklog, UploadRate, describe_backlog
+from tierd.tiering.watching.ends import EndOffsetCache
+from tierd.tiering.watching.known import BrokerState
+from tierd.tiering.watching.telling import PartitionUpdates, describe_replica
+from tierd.tiering.watching.values import ClusterTopic, EndOffsets, PinnedSegments, Placement, Replica
+from tierd.tiering.watching.views import segment_spanning, uploadable_prefix
 
 PART = PartitionId(Uuid(b"t" * 16), 0)
 HERE = Path("/kafka/orders-0")
 REPLICA = Replica(name=TopicPartition("orders", 0), id=PART, directory=HERE, bases=(30, 40))
-ENDS = Ends(high_watermark=45, last_stable=44, leader_epoch=3)
+ENDS = EndOffsets(high_watermark=45, last_stable=44, leader_epoch=3)
 
 
-def stock(*ranges: tuple[int, int]) -> Stock:
+def stock(*ranges: tuple[int, int]) -> PinnedSegments:
     closed = (
         SegmentView(base=base, next_base=stop, size_bytes=1, largest_timestamp_ms=None, append_ms=0)
         for base, stop in ranges
     )
-    return Stock(Path("/pins/orders-0"), tuple(closed))
+    return PinnedSegments(Path("/pins/orders-0"), tuple(closed))
 
 
 @pytest.mark.parametrize(
     ("copied_to", "base"), [(None, None), (0, None), (10, None), (11, 10), (19, 10), (20, None), (99, None)]
 )
 def test_a_segment_lies_across_the_copied_end(copied_to: int | None, base: int | None) -> None:
-    found = across(stock((0, 10), (10, 20)), copied_to)
+    found = segment_spanning(stock((0, 10), (10, 20)), copied_to)
     assert (None if found is None else found.base) == base
 
 
@@ -43,8 +43,8 @@ def topics(leader: int | None, topic_id: Uuid = PART.topic_id) -> dict[str, Clus
 
 
 def test_a_broker_leads_what_the_cluster_says_under_this_very_id() -> None:
-    def known(topics: dict[str, ClusterTopic]) -> Known:
-        return Known(2, compacted_too=False, topics=topics)
+    def known(topics: dict[str, ClusterTopic]) -> BrokerState:
+        return BrokerState(2, include_compacted=False, topics=topics)
 
     assert known(topics(2)).leads(REPLICA)
     assert not known(topics(1)).leads(REPLICA)
@@ -57,67 +57,71 @@ def test_a_broker_leads_what_the_cluster_says_under_this_very_id() -> None:
 
 def test_the_copier_sees_nothing_that_overlaps_or_can_never_be_stable() -> None:
     pinned = stock((0, 10), (10, 20), (15, 30), (30, 40))
-    assert in_a_row(pinned, 0).spans == [(0, 10), (10, 20)]
-    assert in_a_row(pinned, 5).spans == []
-    assert in_a_row(pinned, 30).spans[-1] == (30, 40)
-    dropped = replace(stock((0, 10), (10, 20), (30, 40)), unsure=frozenset({10, 30}), joined_from=30)
-    assert in_a_row(dropped, 0).spans == [(0, 10), (30, 40)]
+    assert uploadable_prefix(pinned, 0).spans == [(0, 10), (10, 20)]
+    assert uploadable_prefix(pinned, 5).spans == []
+    assert uploadable_prefix(pinned, 30).spans[-1] == (30, 40)
+    dropped = replace(stock((0, 10), (10, 20), (30, 40)), unconfirmed=frozenset({10, 30}), contiguous_from=30)
+    assert uploadable_prefix(dropped, 0).spans == [(0, 10), (30, 40)]
 
 
 def test_ends_are_asked_for_while_somebody_writes_and_once_more() -> None:
-    book = EndsBook()
+    book = EndOffsetCache()
     first, second = (0, 100, 1), (0, 200, 2)
     assert book.due({PART: first}) == {PART}
-    book.answered({PART: first}, {PART: ENDS})
+    book.record_response({PART: first}, {PART: ENDS})
     assert book.due({PART: first}) == {PART}
-    book.answered({PART: first}, {PART: ENDS})
+    book.record_response({PART: first}, {PART: ENDS})
     assert book.due({PART: first}) == set()
     assert book.due({PART: second}) == {PART}
-    book.answered({PART: second}, {})  # its leader has not answered
+    book.record_response({PART: second}, {})  # its leader has not answered
     assert book.due({PART: second}) == {PART}
-    book.keep([])
-    assert (book.known, book.due({PART: first})) == ({}, {PART})
+    book.retain([])
+    assert (book.by_partition, book.due({PART: first})) == ({}, {PART})
 
 
 @pytest.mark.parametrize(
     ("pinned", "start"), [((), 30), (((0, 20), (20, 30)), 0), (((0, 10), (20, 30)), 20), (((0, 20),), 30)]
 )
 def test_what_is_pinned_is_served_up_to_the_first_hole(pinned: tuple[tuple[int, int], ...], start: int) -> None:
-    assert followed(REPLICA, stock(*pinned), ENDS, 1).start == start
+    assert describe_replica(REPLICA, stock(*pinned), ENDS, 1).start == start
 
 
 def test_the_broker_hears_only_of_what_has_changed() -> None:
-    one = followed(REPLICA, None, ENDS, 1)
+    one = describe_replica(REPLICA, None, ENDS, 1)
 
     async def run() -> None:
-        telling = Telling()
-        telling.tell([one])
-        assert await telling.news() == ((one,), (), True)
-        telling.tell([one])
-        later = Ends(high_watermark=50, last_stable=50, leader_epoch=3)
-        telling.moved({PART: later})
-        telling.tell([followed(REPLICA, None, later, 1)])  # it has been told in another way
-        waiting = asyncio.ensure_future(telling.news())
+        telling = PartitionUpdates()
+        telling.replace_all([one])
+        assert await telling.next_changes() == ((one,), (), True)
+        telling.replace_all([one])
+        later = EndOffsets(high_watermark=50, last_stable=50, leader_epoch=3)
+        telling.update_ends({PART: later})
+        telling.replace_all([describe_replica(REPLICA, None, later, 1)])  # it has been told in another way
+        waiting = asyncio.ensure_future(telling.next_changes())
         await asyncio.sleep(0)
         assert not waiting.done()
-        telling.tell([])
+        telling.replace_all([])
         assert await waiting == ((), (PART,), True)
 
     asyncio.run(run())
 
 
 def test_how_long_a_backlog_takes_is_said_topic_by_topic() -> None:
-    pace = Pace()
+    pace = UploadRate()
     assert pace.bytes_s == 0
     for second in range(0, 900, 10):
-        pace.note(second * 1000, 0 if second < 600 else (second - 600) * 2_000)
+        pace.record(second * 1000, 0 if second < 600 else (second - 600) * 2_000)
     assert pace.bytes_s == pytest.approx(2_000, rel=0.1)
-    waiting = [Behind("orders", 0, [600_000] * 3), Behind("orders", 600_000, []), Behind("clicks", 0, [600_000])]
-    assert list(backlog(waiting, 2_000)) == [
+    waiting = [
+        PartitionBacklog("orders", 0, [600_000] * 3),
+        PartitionBacklog("orders", 600_000, []),
+        PartitionBacklog("clicks", 0, [600_000]),
+    ]
+    assert list(describe_backlog(waiting, 2_000)) == [
         "clicks: 0 % archived, 1 segments (600000 bytes) pending; about 10 min remaining",
         "orders: 25 % archived, 3 segments (1800000 bytes) pending; about 20 min remaining",
     ]
-    assert list(backlog(waiting, 100_000)) == []
-    assert list(backlog(waiting[1:], 0)) == [
+    assert list(describe_backlog(waiting, 100_000)) == []
+    assert list(describe_backlog(waiting[1:], 0)) == [
         "clicks: 0 % archived, 1 segments (600000 bytes) pending; no recent uploads"
     ]

@@ -9,20 +9,20 @@ from kit.logs import SMALL, Place, slice_bytes
 from kit.watch_logs import START_MS, make_batch, make_v1_message, recreate, write_segments
 from tierd.base.ids import NO_ID, PartitionId, Uuid
 from tierd.storage import names
-from tierd.storage.batch import walk
+from tierd.storage.batch import iter_batches
 from tierd.storage.disk import PosixDisk
-from tierd.storage.followed import FollowedLog, FollowedLogs
+from tierd.storage.followed import FollowedLog, FollowedLogPool
 from tierd.storage.metadata import encode_partition_metadata
-from tierd.tiering.watching.holding import Descriptors, Links
-from tierd.tiering.watching.known import Known
-from tierd.tiering.watching.pins import Pins
-from tierd.tiering.watching.scan import Look, scan
-from tierd.tiering.watching.telling import followed
-from tierd.tiering.watching.values import ClusterTopic, Ends, Placement
+from tierd.tiering.watching.holding import DescriptorHolder, HardLinkHolder
+from tierd.tiering.watching.known import BrokerState
+from tierd.tiering.watching.pins import PinStore
+from tierd.tiering.watching.scan import ScanResult, scan_log_dirs
+from tierd.tiering.watching.telling import describe_replica
+from tierd.tiering.watching.values import ClusterTopic, EndOffsets, Placement
 
 ASSIGNED, KAFKA_ID = Uuid(b"a" * 16), Uuid(b"k" * 16)
 BOUNDS = [0, 10, 20, 30, 35]
-ENDS = Ends(high_watermark=35, last_stable=35, leader_epoch=0)
+ENDS = EndOffsets(high_watermark=35, last_stable=35, leader_epoch=0)
 
 
 @pytest.fixture
@@ -34,7 +34,7 @@ def directory(tmp_path):
 
 @pytest.fixture
 def pins(directory, tmp_path):
-    pins = Pins(PosixDisk(), Links(PosixDisk()))
+    pins = PinStore(PosixDisk(), HardLinkHolder(PosixDisk()))
     pins.load(directory.parent, tmp_path / "pins")
     return pins
 
@@ -45,12 +45,12 @@ def read_followed(tmp_path):
 
     def read_followed(replica):
         log = FollowedLog(
-            FollowedLogs(home.context, home.path, lambda _: None), replica.name, replica.id.topic_id, SMALL
+            FollowedLogPool(home.context, home.path, lambda _: None), replica.name, replica.id.topic_id, SMALL
         )
-        log.follow(followed(replica, None, ENDS, 1))
+        log.follow(describe_replica(replica, None, ENDS, 1))
         found, offset = b"", 0
         while piece := slice_bytes(log, offset):
-            found, offset = found + piece, max(header.next_offset for _, header in walk(piece))
+            found, offset = found + piece, max(header.next_offset for _, header in iter_batches(piece))
         log.close()
         return found
 
@@ -59,7 +59,9 @@ def read_followed(tmp_path):
 
 
 def scan_replica(directory, assigned_ids=None):
-    look = scan(Look(), [directory.parent], wanted=lambda _: True, now_ms=0, assigned_ids=assigned_ids or {})
+    look = scan_log_dirs(
+        ScanResult(), [directory.parent], wanted=lambda _: True, now_ms=0, assigned_ids=assigned_ids or {}
+    )
     (replica,) = look.replicas.by_id.values()
     return replica
 
@@ -94,7 +96,7 @@ def test_assigned_id_follows_the_directory(directory):
 @pytest.mark.parametrize("cluster_topic_id", [NO_ID, KAFKA_ID])
 def test_replica_is_led_only_once_it_has_an_id(directory, cluster_topic_id):
     topic = ClusterTopic(id=cluster_topic_id, compacted=False, partitions={0: Placement(1, frozenset({1}))})
-    known = Known(1, compacted_too=False, topics={"t": topic})
+    known = BrokerState(1, include_compacted=False, topics={"t": topic})
     assert known.is_in_sync(scan_replica(directory))
     assert not known.leads(scan_replica(directory))
     assert known.leads(scan_assigned(directory))
@@ -102,7 +104,7 @@ def test_replica_is_led_only_once_it_has_an_id(directory, cluster_topic_id):
     assert not known.leads(scan_assigned(directory))
 
 
-@pytest.mark.parametrize("holder", [Links, Descriptors])
+@pytest.mark.parametrize("holder", [HardLinkHolder, DescriptorHolder])
 def test_provisional_pins_move_to_the_assigned_id(directory, pins, holder):
     pins.holder = holder(pins.disk)
     provisional = scan_replica(directory)
@@ -112,11 +114,11 @@ def test_provisional_pins_move_to_the_assigned_id(directory, pins, holder):
     replica = scan_assigned(directory)
     pins.transfer(provisional.id, replica)
     pins.pin(replica, stable_to=35)
-    stock = pins.stock(replica.id)
-    assert (pins.parts, stock.unsure) == ((replica.id,), frozenset())
+    stock = pins.segments(replica.id)
+    assert (pins.parts, stock.unconfirmed) == ((replica.id,), frozenset())
     assert read_pins(stock) == encode(0, 30)
     assert [path.name for path in stock.directory.parent.iterdir()] == [str(replica.id)]
-    if holder is Links:
+    if holder is HardLinkHolder:
         assert (stock.directory / names.log_file(0)).stat().st_ino == inode
     pins.unpin(replica.id, [(0, 30)])
 
@@ -151,8 +153,8 @@ def test_every_record_is_pinned_and_served(directory, pins, read_followed, chang
     replica = scan_assigned(directory)
     for _ in range(2):
         pins.pin(replica, stable_to=35)
-        stock = pins.stock(replica.id)
-        assert (read_pins(stock), stock.unsure, stock.lost) == (encode(0, 30), frozenset(), ())
+        stock = pins.segments(replica.id)
+        assert (read_pins(stock), stock.unconfirmed, stock.lost) == (encode(0, 30), frozenset(), ())
     assert read_followed(replica) == encode(0, 35)
 
 
@@ -174,4 +176,4 @@ def test_loss_that_indexes_prove_is_recorded(directory, pins, remaining, indexed
         (directory / names.log_file(10)).write_bytes(encode(10, 10 + remaining))
     replica = scan_assigned(directory)
     pins.pin(replica, stable_to=35)
-    assert pins.stock(replica.id).lost == (() if lost is None else (lost,))
+    assert pins.segments(replica.id).lost == (() if lost is None else (lost,))

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tierd.tiering.watching.hints import Hints
+from tierd.tiering.watching.hints import InotifyTrigger
 
 FOR_EVER_S = 600
 
@@ -14,7 +14,7 @@ FOR_EVER_S = 600
 def test_a_new_segment_or_topic_ends_the_wait(tmp_path: Path) -> None:
     async def main() -> None:
         (tmp_path / "orders-0").mkdir()
-        hints = Hints([tmp_path], gather_s=0)
+        hints = InotifyTrigger([tmp_path], gather_s=0)
         await hints.start()
         try:
             (tmp_path / "orders-0" / "00000000000000000007.log").touch()
@@ -33,7 +33,7 @@ def test_writes_are_no_hints(tmp_path: Path) -> None:
     async def main() -> None:
         log = tmp_path / "00000000000000000007.log"
         log.touch()
-        hints = Hints([tmp_path], gather_s=0)
+        hints = InotifyTrigger([tmp_path], gather_s=0)
         await hints.start()
         try:
             log.write_bytes(b"x")
@@ -47,7 +47,7 @@ def test_writes_are_no_hints(tmp_path: Path) -> None:
 
 def test_what_cannot_be_watched_is_said(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
-        hints = Hints([tmp_path / "away", tmp_path], gather_s=0)
+        hints = InotifyTrigger([tmp_path / "away", tmp_path], gather_s=0)
         await hints.start()
         try:
             assert not await hints.wait(0.01)

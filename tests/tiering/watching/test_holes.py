@@ -8,7 +8,14 @@ from tierd.base.ids import Uuid
 from tierd.remote.heads import Gap, Head
 from tierd.remote.manifest import EpochStart
 from tierd.remote.pages import HeadEntry
-from tierd.tiering.watching.holes import is_dead, lacking, outdated_from, reaching_back, with_entries, with_gaps
+from tierd.tiering.watching.holes import (
+    divergence_start,
+    is_divergent,
+    missing_ranges,
+    with_entries,
+    with_gaps,
+    with_lower_log_start,
+)
 
 ID = Uuid(b"i" * 16)
 
@@ -24,15 +31,15 @@ HEAD = Head(
 
 
 def test_what_the_leader_has_not_come_to_is_left_to_it() -> None:
-    assert lacking(HEAD, [(0, 30), (30, 60)], beyond_end=False) == [(0, 10), (20, 40)]
-    assert lacking(HEAD, [(45, 60)], beyond_end=True) == [(50, 60)]
+    assert missing_ranges(HEAD, [(0, 30), (30, 60)], beyond_end=False) == [(0, 10), (20, 40)]
+    assert missing_ranges(HEAD, [(45, 60)], beyond_end=True) == [(50, 60)]
 
 
 def test_what_retention_has_let_go_does_not_come_back() -> None:
     later = replace(HEAD, log_start=40)
-    assert lacking(later, [(0, 50)], beyond_end=True) == []
-    assert reaching_back(later, 0) == later
-    assert reaching_back(HEAD, 0).log_start == 0
+    assert missing_ranges(later, [(0, 50)], beyond_end=True) == []
+    assert with_lower_log_start(later, 0) == later
+    assert with_lower_log_start(HEAD, 0).log_start == 0
 
 
 def test_of_two_that_fill_one_hole_the_first_counts() -> None:
@@ -48,11 +55,11 @@ def test_a_gap_is_only_what_nobody_had() -> None:
 
 @pytest.mark.parametrize(("offset", "epoch", "dead"), [(5, 0, False), (19, 1, False), (20, 1, True), (30, 4, False)])
 def test_records_of_another_history(offset: int, epoch: int, dead: bool) -> None:
-    assert is_dead([EpochStart(1, 10), EpochStart(3, 20)], offset, epoch) is dead
+    assert is_divergent([EpochStart(1, 10), EpochStart(3, 20)], offset, epoch) is dead
 
 
 def test_what_an_election_since_has_dropped_is_no_reason_to_let_go_of_a_pin() -> None:
     head = replace(HEAD, entries=tuple(replace(one, epochs=(EpochStart(3, one.base),)) for one in HEAD.entries))
-    assert outdated_from(head, [EpochStart(3, 0), EpochStart(4, 45)]) == 40
-    assert outdated_from(head, [EpochStart(3, 0), EpochStart(4, 50)]) is None
-    assert outdated_from(head, [EpochStart(2, 0)]) is None  # it is the replica that is out of date
+    assert divergence_start(head, [EpochStart(3, 0), EpochStart(4, 45)]) == 40
+    assert divergence_start(head, [EpochStart(3, 0), EpochStart(4, 50)]) is None
+    assert divergence_start(head, [EpochStart(2, 0)]) is None  # it is the replica that is out of date

@@ -7,16 +7,16 @@ import pytest
 
 from kit.clock import FakeClock
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
-from tierd.config.model import Remote
+from tierd.config.model import RemoteSettings
 from tierd.ipc.calls import pack
 from tierd.ipc.codec import encode
 from tierd.remote.view import ArchivedTopic
 from tierd.storage.view import FollowedPartition
-from tierd.tiering.link import TierLink
+from tierd.tiering.link import TiererClient
 from tierd.tiering.messages import EndOffsetsChanged, ReplicaChanges
 from tierd.tiering.options import TiererOptions
 from tierd.tiering.watching.link import WatchSession
-from tierd.tiering.watching.values import Ends
+from tierd.tiering.watching.values import EndOffsets
 
 TOPIC_ID = Uuid(bytes(range(16)))
 
@@ -61,21 +61,23 @@ def shown() -> Shown:
 
 
 @pytest.fixture
-def client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> TierLink:
+def client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> TiererClient:
     """A client without a tierer process. The tests deliver its messages."""
-    monkeypatch.setattr(TierLink, "subscribe", lambda *_: None)
-    return TierLink(TiererOptions(remote=Remote(url="file:/nowhere"), state_dir=tmp_path, node_id=1), FakeClock())
+    monkeypatch.setattr(TiererClient, "subscribe", lambda *_: None)
+    return TiererClient(
+        TiererOptions(remote=RemoteSettings(url="file:/nowhere"), state_dir=tmp_path, node_id=1), FakeClock()
+    )
 
 
-def test_end_offset_updates_apply_to_known_replicas_only(client: TierLink, shown: Shown) -> None:
+def test_end_offset_updates_apply_to_known_replicas_only(client: TiererClient, shown: Shown) -> None:
     WatchSession(client, shown)._apply_replicas(ReplicaChanges((replica(0), replica(1)), ()))
-    ends = Ends(high_watermark=17, last_stable=16, leader_epoch=0)
+    ends = EndOffsets(high_watermark=17, last_stable=16, leader_epoch=0)
     change = EndOffsetsChanged({PartitionId(TOPIC_ID, 1): ends, PartitionId(TOPIC_ID, 5): ends})
     client.rpc.receive(pack("EndOffsetsChanged", 0, encode(EndOffsetsChanged, change)), [])
     assert shown.ends == {0: 10, 1: 17}
 
 
-def test_replicas_that_a_restarted_tierer_does_not_report_are_removed(client: TierLink, shown: Shown) -> None:
+def test_replicas_that_a_restarted_tierer_does_not_report_are_removed(client: TiererClient, shown: Shown) -> None:
     session = WatchSession(client, shown)
     session._apply_replicas(ReplicaChanges((replica(0), replica(1), replica(2)), ()))
     session._unconfirmed = set(session._replicas)

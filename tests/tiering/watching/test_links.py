@@ -10,7 +10,7 @@ from kit.mounts import small_disk
 from kit.watched import Watched, bases_of
 from tierd.base.errors import DiskFull
 from tierd.storage.disk import PosixDisk
-from tierd.tiering.watching.holding import why_no_links
+from tierd.tiering.watching.holding import check_hard_links
 
 
 def test_where_links_work_nothing_is_left(tmp_path: Path) -> None:
@@ -19,19 +19,19 @@ def test_where_links_work_nothing_is_left(tmp_path: Path) -> None:
     (log_dir / "meta.properties").touch()
     pin_dir.mkdir(parents=True)
     (pin_dir / "link-try").touch()
-    assert why_no_links(PosixDisk(), log_dir, pin_dir) is None
+    assert check_hard_links(PosixDisk(), log_dir, pin_dir) is None
     assert list(pin_dir.iterdir()) == []
 
 
 def test_a_log_directory_that_is_a_mount_point(tmp_path: Path) -> None:
     with small_disk(tmp_path / "data", 1 << 20) as log_dir:
         (log_dir / "meta.properties").touch()
-        why = why_no_links(PosixDisk(), log_dir, tmp_path / "pins")
+        why = check_hard_links(PosixDisk(), log_dir, tmp_path / "pins")
         assert "itself a mount point" in (why or "")
         (log_dir / "logs").mkdir()
         (log_dir / "logs" / "meta.properties").touch()
-        assert why_no_links(PosixDisk(), log_dir / "logs", log_dir / "pins") is None
-        assert "different mounts" in (why_no_links(PosixDisk(), log_dir / "logs", tmp_path / "pins") or "")
+        assert check_hard_links(PosixDisk(), log_dir / "logs", log_dir / "pins") is None
+        assert "different mounts" in (check_hard_links(PosixDisk(), log_dir / "logs", tmp_path / "pins") or "")
 
 
 @pytest.mark.parametrize(
@@ -41,11 +41,11 @@ def test_what_the_system_refuses_is_explained(tmp_path: Path, code: int, told: s
     (tmp_path / "meta.properties").touch()
     disk = FailingDisk()
     disk.fail(code, "link_new", below=tmp_path)
-    assert told in (why_no_links(disk, tmp_path, tmp_path / "pins") or "")
+    assert told in (check_hard_links(disk, tmp_path, tmp_path / "pins") or "")
 
 
 def test_no_log_directory(tmp_path: Path) -> None:
-    assert "No such file" in (why_no_links(PosixDisk(), tmp_path / "away", tmp_path / "pins") or "")
+    assert "No such file" in (check_hard_links(PosixDisk(), tmp_path / "away", tmp_path / "pins") or "")
 
 
 def test_a_full_disk_keeps_what_was_pinned_before(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ import pytest
 from kit.watched import PART, Watched, bases_of
 from tierd.base.errors import StartRefused
 from tierd.storage.disk import PosixDisk
-from tierd.tiering.watching.log_dirs import LogDirs
+from tierd.tiering.watching.log_dirs import WatchedLogDirs
 
 
 def disk(root: Path, cluster: str = "c") -> Watched:
@@ -19,8 +19,8 @@ def disk(root: Path, cluster: str = "c") -> Watched:
     return made
 
 
-def opened(*disks: Watched, node_id: int = 1) -> LogDirs:
-    return LogDirs({one.log_dir: one.pin_dir for one in disks}, node_id, PosixDisk(), by_links=True)
+def opened(*disks: Watched, node_id: int = 1) -> WatchedLogDirs:
+    return WatchedLogDirs({one.log_dir: one.pin_dir for one in disks}, node_id, PosixDisk(), by_links=True)
 
 
 def test_pins_go_and_come_back_with_their_disk(tmp_path: Path) -> None:
@@ -29,12 +29,12 @@ def test_pins_go_and_come_back_with_their_disk(tmp_path: Path) -> None:
     log_dirs.pins.pin(watched.look())
     before = bases_of(log_dirs.pins)
     watched.root.rename(tmp_path / "away")
-    assert not log_dirs.renew()
-    assert (log_dirs.pins.stock(PART), list(log_dirs.left_out)) == (None, [watched.log_dir])
+    assert not log_dirs.refresh()
+    assert (log_dirs.pins.segments(PART), list(log_dirs.unusable)) == (None, [watched.log_dir])
     assert not watched.root.exists()
     (tmp_path / "away").rename(watched.root)
-    assert log_dirs.renew()
-    assert (bases_of(log_dirs.pins), log_dirs.left_out) == (before, {})
+    assert log_dirs.refresh()
+    assert (bases_of(log_dirs.pins), log_dirs.unusable) == (before, {})
 
 
 def test_a_pin_directory_that_was_removed_is_filled_again(tmp_path: Path) -> None:
@@ -42,7 +42,7 @@ def test_a_pin_directory_that_was_removed_is_filled_again(tmp_path: Path) -> Non
     log_dirs, replica = opened(watched), watched.look()
     log_dirs.pins.pin(replica, stable_to=replica.bases[-1])
     shutil.rmtree(watched.pin_dir)
-    assert log_dirs.renew()
+    assert log_dirs.refresh()
     log_dirs.pins.pin(replica)
     assert len(list(watched.pin_dir.rglob("*.log"))) == len(replica.bases) - 1
 
@@ -55,5 +55,5 @@ def test_the_disk_of_another_broker_is_never_taken_up(tmp_path: Path) -> None:
         opened(ours, node_id=2)
     log_dirs = opened(ours, late)
     disk(late.root, cluster="other")
-    assert not log_dirs.renew()
-    assert "belongs to cluster other" in log_dirs.left_out[late.log_dir]
+    assert not log_dirs.refresh()
+    assert "belongs to cluster other" in log_dirs.unusable[late.log_dir]

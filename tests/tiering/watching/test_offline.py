@@ -12,21 +12,21 @@ from kit.golden import golden
 from tierd.base.ids import TopicPartition
 from tierd.storage import names
 from tierd.storage.checkpoints import encode_checkpoint
-from tierd.tiering.watching.offline import fitting, offline_ends
-from tierd.tiering.watching.scan import Look, scan
-from tierd.tiering.watching.values import Ends, Replica
+from tierd.tiering.watching.offline import applicable_ends, ends_from_checkpoints
+from tierd.tiering.watching.scan import ScanResult, scan_log_dirs
+from tierd.tiering.watching.values import EndOffsets, Replica
 
 HANGING = TopicPartition("hanging", 0)
 
 
 def _replicas(log_dir: Path) -> Sequence[Replica]:
-    look = scan(Look(), [log_dir], wanted=lambda topic: not topic.startswith("__"), now_ms=0)
+    look = scan_log_dirs(ScanResult(), [log_dir], wanted=lambda topic: not topic.startswith("__"), now_ms=0)
     return list(look.replicas.by_id.values())
 
 
-def _ends(log_dir: Path) -> dict[TopicPartition, Ends]:
+def _ends(log_dir: Path) -> dict[TopicPartition, EndOffsets]:
     replicas = _replicas(log_dir)
-    found = offline_ends(replicas)
+    found = ends_from_checkpoints(replicas)
     return {replica.name: found[replica.id] for replica in replicas if replica.id in found}
 
 
@@ -81,6 +81,6 @@ def test_a_new_leaders_ends_are_not_those_of_a_replica_that_has_not_heard_of_it(
     """What it has above its own high watermark may be the old leader's, which nobody acknowledged."""
     replicas, own = _replicas(hanging), _ends(hanging)[HANGING]
     further = replace(own, high_watermark=own.high_watermark + 1)
-    assert fitting(replicas, {HANGING: further})
-    assert fitting(replicas, {HANGING: replace(own, leader_epoch=own.leader_epoch + 1)})
-    assert not fitting(replicas, {HANGING: replace(further, leader_epoch=own.leader_epoch + 1)})
+    assert applicable_ends(replicas, {HANGING: further})
+    assert applicable_ends(replicas, {HANGING: replace(own, leader_epoch=own.leader_epoch + 1)})
+    assert not applicable_ends(replicas, {HANGING: replace(further, leader_epoch=own.leader_epoch + 1)})

@@ -10,11 +10,11 @@ import pytest
 
 from kit.watched import PART, Watched, bases_of, stock_of
 from tierd.base.ids import Uuid
-from tierd.storage.batch import walk
+from tierd.storage.batch import iter_batches
 from tierd.storage.disk import PosixDisk
 from tierd.storage.metadata import encode_partition_metadata
 from tierd.storage.names import index_file, log_file, snapshot_file
-from tierd.tiering.watching.holding import Descriptors, Holder, Links
+from tierd.tiering.watching.holding import DescriptorHolder, HardLinkHolder, PinHolder
 from tierd.tiering.watching.pins import oldest
 
 
@@ -25,11 +25,11 @@ def watched(tmp_path: Path) -> Watched:
     return made
 
 
-@pytest.fixture(params=[Links, Descriptors])
-def holder(request: pytest.FixtureRequest) -> Iterator[Holder]:
-    made: Holder = request.param(PosixDisk())
+@pytest.fixture(params=[HardLinkHolder, DescriptorHolder])
+def holder(request: pytest.FixtureRequest) -> Iterator[PinHolder]:
+    made: PinHolder = request.param(PosixDisk())
     yield made
-    if isinstance(made, Descriptors):
+    if isinstance(made, DescriptorHolder):
         made.close()
 
 
@@ -37,7 +37,7 @@ def contents(folder: Path, *bases: int) -> list[bytes]:
     return [(folder / log_file(base)).read_bytes() for base in bases]
 
 
-def test_what_kafka_deletes_is_still_there(watched: Watched, holder: Holder) -> None:
+def test_what_kafka_deletes_is_still_there(watched: Watched, holder: PinHolder) -> None:
     pins, replica = watched.pins(holder=holder), watched.look()
     *closed, active = replica.bases
     assert len(closed) > 3
@@ -46,17 +46,17 @@ def test_what_kafka_deletes_is_still_there(watched: Watched, holder: Holder) -> 
     assert [(one.base, one.next_base) for one in stock.closed] == list(zip(closed, [*closed[1:], active], strict=True))
     before = contents(replica.directory, *closed)
     assert [one.size_bytes for one in stock.closed] == list(map(len, before))
-    assert pins.only_here() == []
+    assert pins.sole_copies() == []
     watched.delete(*closed[:3])
     pins.pin(watched.look())
     assert contents(stock.directory, *closed) == before
     assert (stock.directory / snapshot_file(closed[3])).exists()
-    held = pins.only_here()
+    held = pins.sole_copies()
     assert [one.view.base for one in held] == closed[:3]
     assert sum(one.disk_bytes for one in held) >= sum(map(len, before[:3]))
 
 
-def test_what_is_let_go_is_gone_and_what_is_not_wanted_never_came(watched: Watched, holder: Holder) -> None:
+def test_what_is_let_go_is_gone_and_what_is_not_wanted_never_came(watched: Watched, holder: PinHolder) -> None:
     pins, replica = watched.pins(holder=holder), watched.look()
     closed = replica.bases[:-1]
     pins.pin(replica, [(0, closed[2])])
@@ -73,14 +73,14 @@ def test_what_is_let_go_is_gone_and_what_is_not_wanted_never_came(watched: Watch
 def test_a_restart_knows_what_is_pinned(watched: Watched) -> None:
     pins, replica = watched.pins(), watched.look()
     pins.pin(replica)
-    before = pins.stock(PART)
+    before = pins.segments(PART)
     watched.delete(*replica.bases[:-1])
-    after = watched.pins().stock(PART)
+    after = watched.pins().segments(PART)
     assert after == before
 
 
 def test_descriptors_end_with_the_process(watched: Watched) -> None:
-    holder = Descriptors(PosixDisk())
+    holder = DescriptorHolder(PosixDisk())
     pins, replica = watched.pins(holder=holder), watched.look()
     pins.pin(replica)
     holder.close()
@@ -96,7 +96,7 @@ def test_a_segment_that_is_on_its_way_out_is_caught(watched: Watched) -> None:
     bases = watched.look().bases
     watched.rename(*bases[:2])
     pins, replica = watched.pins(), watched.look()
-    assert replica.leaving == bases[:2]
+    assert replica.expired == bases[:2]
     pins.pin(replica)
     assert bases_of(pins) == list(bases[:-1])
 
@@ -172,7 +172,7 @@ def test_compaction_takes_nothing_from_what_is_pinned(watched: Watched) -> None:
 def test_moved_to_another_log_directory(watched: Watched) -> None:
     pins, replica = watched.pins(), watched.look()
     other = watched.root / "other"
-    pins.places = {**pins.places, other: watched.root / "other.tierd-pins"}
+    pins.pin_dirs = {**pins.pin_dirs, other: watched.root / "other.tierd-pins"}
     pins.pin(replica, stable_to=replica.bases[1])
     before = contents(replica.directory, *replica.bases[:-1])
     watched.delete(replica.bases[0])
@@ -192,7 +192,7 @@ def test_the_oldest_go_when_there_is_a_limit(watched: Watched) -> None:
     pins.pin(replica)
     watched.delete(*replica.bases[:4])
     pins.pin(watched.look())
-    held = pins.only_here()
+    held = pins.sole_copies()
     assert [one.view.base for one in held] == list(replica.bases[:4])
     assert oldest(held, 0) == []
     assert oldest(held, held[0].disk_bytes + 1) == held[:2]
@@ -201,7 +201,7 @@ def test_the_oldest_go_when_there_is_a_limit(watched: Watched) -> None:
 def test_what_is_stable_stays_so_when_kafka_has_nothing_of_it_any_more(watched: Watched) -> None:
     pins, replica = watched.pins(), watched.look()
     pins.pin(replica, stable_to=replica.bases[2] + 1)
-    assert pins.unsure_ends == {PART: replica.bases[3]}
+    assert pins.unconfirmed_ends == {PART: replica.bases[3]}
     shutil.rmtree(watched.directory)
     assert [one.base for one in stock_of(watched.pins()).stable.closed] == list(replica.bases[:2])
 
@@ -213,8 +213,8 @@ def test_the_end_of_a_log_that_a_replica_has_dropped_never_becomes_stable(watche
     pins.pin(replace(replica, bases=bases[:3]), stable_to=bases[1])
     watched.delete(*bases[:3])
     pins.pin(watched.look(), stable_to=bases[-1])
-    assert stock_of(pins).unsure == {bases[1]}
-    assert pins.unsure_ends == {}
+    assert stock_of(pins).unconfirmed == {bases[1]}
+    assert pins.unconfirmed_ends == {}
     pins.unpin(PART, [(bases[3], bases[-1])])
     assert bases_of(pins) == list(bases[:2])
 
@@ -230,7 +230,7 @@ def test_the_empty_segment_with_which_a_new_replica_began_stands_for_no_offsets(
 
 def test_stable_pins_stay_where_a_move_has_made_one_active_segment_of_them(watched: Watched) -> None:
     pins, replica, other = watched.pins(), watched.look(), watched.root / "other"
-    pins.places = {**pins.places, other: watched.root / "other.tierd-pins"}
+    pins.pin_dirs = {**pins.pin_dirs, other: watched.root / "other.tierd-pins"}
     pins.pin(replica, stable_to=replica.bases[-1])
     before = stock_of(pins).closed
     moved = shutil.copytree(watched.directory, other / watched.directory.name)
@@ -258,7 +258,7 @@ def test_a_pin_inside_which_the_replica_began_anew_keeps_what_the_election_has_l
     pins.pin(replica, stable_to=replica.bases[-1])
     torn = replica.bases[1]
     (whole,) = contents(replica.directory, torn)
-    position, first_dead = list(walk(whole))[2]
+    position, first_dead = list(iter_batches(whole))[2]
     watched.delete(*replica.bases)
     (watched.directory / log_file(first_dead.base_offset)).touch()
     (watched.directory / "leader-epoch-checkpoint").write_text(f"0\n1\n99 {first_dead.base_offset}\n")

@@ -11,7 +11,7 @@ import pytest
 from kit.model_disk import ModelDisk, PowerCut
 from kit.watched import Watched, stock_of
 from tierd.storage.names import Suffix, log_file, segment_file
-from tierd.tiering.watching.pins import Pins
+from tierd.tiering.watching.pins import PinStore
 from tierd.tiering.watching.values import Replica
 
 CHANCES = (None, Random(1), Random(2))
@@ -24,7 +24,7 @@ def broker(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return made.root
 
 
-def cut_everywhere(broker: Path, tmp_path: Path, work: Callable[[Pins, Replica], None]) -> list[Watched]:
+def cut_everywhere(broker: Path, tmp_path: Path, work: Callable[[PinStore, Replica], None]) -> list[Watched]:
     """What is there after a power cut at each step of *work*, the last one behind its end."""
     found: list[Watched] = []
     for dies_at in itertools.count(1):
@@ -51,7 +51,7 @@ def cut_everywhere(broker: Path, tmp_path: Path, work: Callable[[Pins, Replica],
 def test_pinned_is_pinned(broker: Path, tmp_path: Path) -> None:
     """Kafka deletes as soon as `pin` has returned; after a cut before that, the next start pins what is missing."""
 
-    def work(pins: Pins, replica: Replica) -> None:
+    def work(pins: PinStore, replica: Replica) -> None:
         pins.pin(replica)
         for base in replica.bases[:-1]:
             for suffix in Suffix:
@@ -73,7 +73,7 @@ def test_pinned_is_pinned(broker: Path, tmp_path: Path) -> None:
 def test_let_go_is_let_go(broker: Path, tmp_path: Path) -> None:
     """What comes back after a cut is whole, and goes the next time."""
 
-    def work(pins: Pins, replica: Replica) -> None:
+    def work(pins: PinStore, replica: Replica) -> None:
         pins.unpin(replica.id, [(0, replica.bases[-1])])
 
     pinned = tmp_path / "pinned"

@@ -7,7 +7,7 @@ import pytest
 
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.storage.metadata import encode_partition_metadata
-from tierd.tiering.watching.scan import Look, Replicas, scan
+from tierd.tiering.watching.scan import Replicas, ScanResult, scan_log_dirs
 
 ONE, OTHER = Uuid(b"1" * 16), Uuid(b"2" * 16)
 
@@ -20,7 +20,7 @@ class Broker:
         for path in self.dirs:
             path.mkdir()
             (path / "meta.properties").touch()
-        self.last = Look()
+        self.last = ScanResult()
         self.later_ms = 10_000
 
     def partition(self, name: str, *bases: int, id: Uuid | None = ONE, log_dir: int = 0) -> Path:
@@ -46,7 +46,7 @@ class Broker:
     def look(self) -> Replicas:
         now_ms = os.stat(self.dirs[0]).st_mtime_ns // 1_000_000 + self.later_ms
         wanted = lambda topic: not topic.startswith("__")  # noqa: E731
-        self.last = scan(self.last, self.dirs, wanted=wanted, now_ms=now_ms)
+        self.last = scan_log_dirs(self.last, self.dirs, wanted=wanted, now_ms=now_ms)
         return self.last.replicas
 
 
@@ -109,7 +109,7 @@ def test_what_retention_renames_is_still_there_for_a_minute(broker: Broker) -> N
     broker.delete(path, 0, 100)
     broker.segments(path, 200, 250, mark=".deleted")  # compaction leaves such ones
     (replica,) = broker.look().by_id.values()
-    assert (replica.bases, replica.leaving) == ((200, 300), (0, 100))
+    assert (replica.bases, replica.expired) == ((200, 300), (0, 100))
 
 
 def test_a_topic_deleted_and_made_again(broker: Broker) -> None:

@@ -15,9 +15,9 @@ from tierd.remote.manifest import EpochStart
 from tierd.remote.memory import MemoryStore
 from tierd.remote.open import Bucket
 from tierd.tiering.catalog import Catalog
-from tierd.tiering.intake import entry_of
+from tierd.tiering.intake import to_head_entry
 from tierd.tiering.lifecycle import CopyState
-from tierd.tiering.watching.taking import Taken, Taking
+from tierd.tiering.watching.taking import LeaderTakeover, TakeoverResult
 
 NAME = TopicPartition("orders", 0)
 
@@ -33,13 +33,13 @@ class Led:
             self.made.data(1000 + at)
         self.part = PartitionId(self.made.topic_id, 0)
         self.catalog = Catalog.open(root / "copies.sqlite")
-        self.taking = Taking(self.bucket, self.catalog, lambda: 5_000, keep_ms=1_000)
+        self.taking = LeaderTakeover(self.bucket, self.catalog, lambda: 5_000, keep_ms=1_000)
 
-    def take(self, epoch: int, *epochs: tuple[int, int]) -> Taken:
-        return self.taking.take(NAME, self.part, epoch, [EpochStart(*one) for one in epochs])
+    def take(self, epoch: int, *epochs: tuple[int, int]) -> TakeoverResult:
+        return self.taking.load(NAME, self.part, epoch, [EpochStart(*one) for one in epochs])
 
-    def again(self, taken: Taken, *epochs: tuple[int, int]) -> Taken:
-        return self.taking.again(NAME, self.part, taken, [EpochStart(*one) for one in epochs])
+    def again(self, taken: TakeoverResult, *epochs: tuple[int, int]) -> TakeoverResult:
+        return self.taking.reload(NAME, self.part, taken, [EpochStart(*one) for one in epochs])
 
     def write_head(self, epoch: int, node: int, copied_to: int | None = None) -> Head:
         rows = self.catalog.segments(self.part, CopyState.COPY_FINISHED)
@@ -53,7 +53,7 @@ class Led:
             incarnation=Uuid(b"i" * 16),
             updated_ms=1,
             copied_to=end if copied_to is None else copied_to,
-            entries=tuple(entry_of(row) for row in rows),
+            entries=tuple(to_head_entry(row) for row in rows),
         )
         where = {"topic": NAME.topic, "topic_id": self.part.topic_id, "partition": 0}
         return update_head(self.store, KEYS, lambda old: head, **where).head  # type: ignore[arg-type]
@@ -79,12 +79,12 @@ def led(tmp_path: Path) -> Iterator[Led]:
 
 def test_a_partition_that_the_bucket_does_not_know_begins_with_nothing(led: Led) -> None:
     taken = led.take(4, (4, 0))
-    assert (taken.head, taken.torn, led.copied_to) == (None, None, None)
+    assert (taken.head, taken.diverged, led.copied_to) == (None, None, None)
 
 
 def test_the_new_leader_goes_on_where_the_copies_end(led: Led) -> None:
     led.made.copied(led.store, (0, 4), (4, 7))
-    assert led.take(5, (EPOCH, 0), (5, 9)).torn is None
+    assert led.take(5, (EPOCH, 0), (5, 9)).diverged is None
     assert (led.ranges, led.copied_to) == ([(0, 4), (4, 7)], 7)
 
 
@@ -93,7 +93,7 @@ def test_what_the_leader_before_commits_at_the_last_moment_counts(led: Led) -> N
     taken = led.take(5, (EPOCH, 0), (5, 9))
     led.made.copied(led.store, (4, 7))
     led.write_head(5, node=2)
-    assert led.again(taken, (EPOCH, 0), (5, 9)).torn is None
+    assert led.again(taken, (EPOCH, 0), (5, 9)).diverged is None
     assert (led.ranges, led.copied_to) == ([(0, 4), (4, 7)], 7)
 
 
@@ -107,7 +107,7 @@ def test_records_that_an_unclean_election_dropped_do_not_count(led: Led) -> None
     """The new leader had offsets below 7 only: what the bucket has behind is of a history that is no more."""
     led.made.copied(led.store, (0, 4), (4, 7), (7, 10))
     taken = led.take(5, (EPOCH, 0), (5, 7))
-    assert taken.torn is None
+    assert taken.diverged is None
     assert (led.ranges, led.copied_to) == ([(0, 4), (4, 7)], 7)
     led.write_head(5, node=2)
     led.again(taken, (EPOCH, 0), (5, 7))
@@ -119,11 +119,11 @@ def test_a_segment_that_is_half_of_a_dropped_history_gives_its_good_half(led: Le
     led.take(4, (EPOCH, 0))
     led.write_head(4, node=1)  # names both
     taken = led.take(5, (EPOCH, 0), (5, 7))
-    assert taken.torn is not None
-    assert (taken.torn.segment.base, taken.torn.stop) == (4, 7)
+    assert taken.diverged is not None
+    assert (taken.diverged.segment.base, taken.diverged.stop) == (4, 7)
     assert (led.ranges, led.copied_to) == ([(0, 4)], 4)
     led.write_head(5, node=2)
-    assert led.again(taken, (EPOCH, 0), (5, 7)).torn == taken.torn
+    assert led.again(taken, (EPOCH, 0), (5, 7)).diverged == taken.diverged
     assert (led.ranges, led.copied_to) == ([(0, 4)], 4)
 
 

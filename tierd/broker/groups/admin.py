@@ -7,16 +7,16 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from tierd.broker.groups.codec import CommitKey
-from tierd.broker.groups.coordinator import Coordinator
+from tierd.broker.groups.coordinator import GroupCoordinator
 from tierd.broker.groups.embedded import CONSUMER
-from tierd.broker.groups.errors import NotReady
-from tierd.broker.groups.machine import Group
+from tierd.broker.groups.errors import CoordinatorNotAvailable
+from tierd.broker.groups.machine import ClassicGroup
 from tierd.broker.groups.model import Member, State
-from tierd.broker.groups.ports import Fields, Handler, Topics
+from tierd.broker.groups.ports import Fields, Handler, TopicLookup
 from tierd.broker.groups.shard import Shard
-from tierd.broker.groups.subscribed import reads
-from tierd.broker.operations import GROUP_OPERATIONS, NOT_ASKED
-from tierd.broker.turns import in_turns
+from tierd.broker.groups.subscribed import is_subscribed
+from tierd.broker.operations import GROUP_OPERATIONS, OPERATIONS_OMITTED
+from tierd.broker.turns import iter_yielding
 from tierd.wire.api import ApiKey
 from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader
@@ -28,10 +28,10 @@ _NOT_FOUND_VERSION: Final = 6
 """Earlier versions of DescribeGroups report an unknown group as Dead."""
 
 
-class GroupAdmin:
+class GroupAdminHandlers:
     """Each method takes a decoded request and returns the fields of its response."""
 
-    def __init__(self, coordinator: Coordinator, topics: Topics) -> None:
+    def __init__(self, coordinator: GroupCoordinator, topics: TopicLookup) -> None:
         self._coordinator = coordinator
         self._topics = topics
 
@@ -49,7 +49,7 @@ class GroupAdmin:
         types = {kind.lower() for kind in getattr(request, "types_filter", ())}
         try:
             shards = await self._coordinator.load_all()
-        except NotReady:
+        except CoordinatorNotAvailable:
             return {"error_code": ErrorCode.COORDINATOR_NOT_AVAILABLE, "groups": ()}
         rows = [row for shard in shards for row in _list_rows(shard)]
         matching = [row for row in rows if not types or row["group_type"] in types]
@@ -57,22 +57,24 @@ class GroupAdmin:
         return {"error_code": ErrorCode.NONE, "groups": matching}
 
     async def describe(self, header: RequestHeader, request: Any) -> Fields:
-        operations = GROUP_OPERATIONS if getattr(request, "include_authorized_operations", False) else NOT_ASKED
+        operations = (
+            GROUP_OPERATIONS if getattr(request, "include_authorized_operations", False) else OPERATIONS_OMITTED
+        )
         groups = [
             {**await self._describe(group_id, header.version), "authorized_operations": operations}
-            async for group_id in in_turns(dict.fromkeys(request.groups), _YIELD_EVERY)
+            async for group_id in iter_yielding(dict.fromkeys(request.groups), _YIELD_EVERY)
         ]
         return {"groups": groups}
 
     async def _describe(self, group_id: str, version: int) -> Fields:
         try:
             shard = await self._coordinator.shard(group_id)
-        except NotReady:
+        except CoordinatorNotAvailable:
             return {"group_id": group_id, "error_code": ErrorCode.COORDINATOR_NOT_AVAILABLE}
         group = shard.groups.get(group_id)
         if group is not None:
             return _describe_classic(group)
-        if group_id not in shard.consumers and shard.keeps_offsets(group_id):
+        if group_id not in shard.consumers and shard.has_offsets(group_id):
             return {"group_id": group_id, "group_state": State.EMPTY.value}
         missing: Fields = {"group_id": group_id, "group_state": State.DEAD.value}
         if version < _NOT_FOUND_VERSION:
@@ -82,7 +84,7 @@ class GroupAdmin:
 
     async def delete(self, header: RequestHeader, request: Any) -> Fields:
         """Delete groups and their offsets. A group that has members cannot be deleted."""
-        names = in_turns(request.groups_names, _YIELD_EVERY)
+        names = iter_yielding(request.groups_names, _YIELD_EVERY)
         rows = [{"group_id": name, "error_code": await self._delete(name)} async for name in names]
         return {"results": rows}
 
@@ -97,8 +99,8 @@ class GroupAdmin:
                 return ErrorCode.NON_EMPTY_GROUP
             if group is not None and group.state is not State.EMPTY:
                 return ErrorCode.NON_EMPTY_GROUP
-            self._coordinator.forget(shard, offsets, [group_id])
-        except NotReady:
+            self._coordinator.delete(shard, offsets, [group_id])
+        except CoordinatorNotAvailable:
             return ErrorCode.COORDINATOR_NOT_AVAILABLE
         return ErrorCode.NONE
 
@@ -106,7 +108,7 @@ class GroupAdmin:
         """Delete offsets of topics that no member subscribes to. A missing offset is not an error."""
         try:
             shard = await self._coordinator.shard(request.group_id)
-        except NotReady:
+        except CoordinatorNotAvailable:
             return {"error_code": ErrorCode.COORDINATOR_NOT_AVAILABLE}
         group_error = _check_offset_delete(shard, request.group_id)
         if group_error is not ErrorCode.NONE:
@@ -121,8 +123,8 @@ class GroupAdmin:
         }
         keys = [CommitKey(request.group_id, *tp) for tp, error in errors.items() if error is ErrorCode.NONE]
         try:
-            self._coordinator.forget(shard, [key for key in keys if key in known])
-        except NotReady:
+            self._coordinator.delete(shard, [key for key in keys if key in known])
+        except CoordinatorNotAvailable:
             return {"error_code": ErrorCode.COORDINATOR_NOT_AVAILABLE}
         return {"error_code": ErrorCode.NONE, "topics": [_topic_result(topic, errors) for topic in request.topics]}
 
@@ -130,12 +132,16 @@ class GroupAdmin:
         if self._topics.topic_id(topic, index) is None:
             return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
         consumers = shard.consumers.get(group_id)
-        subscribed = consumers.reads(topic) if consumers is not None else reads(shard.groups.get(group_id), topic)
+        subscribed = (
+            consumers.is_subscribed(topic)
+            if consumers is not None
+            else is_subscribed(shard.groups.get(group_id), topic)
+        )
         return ErrorCode.GROUP_SUBSCRIBED_TO_TOPIC if subscribed else ErrorCode.NONE
 
 
 def _list_rows(shard: Shard) -> Iterator[dict[str, str]]:
-    for group_id in shard.names():
+    for group_id in shard.group_ids():
         group, consumers = shard.groups.get(group_id), shard.consumers.get(group_id)
         state = (State.EMPTY if group is None else group.state).value
         yield {
@@ -146,7 +152,7 @@ def _list_rows(shard: Shard) -> Iterator[dict[str, str]]:
         }
 
 
-def _describe_classic(group: Group) -> Fields:
+def _describe_classic(group: ClassicGroup) -> Fields:
     """Describe a classic group. The protocol and member metadata are included only while it is Stable."""
     protocol = group.protocol if group.state is State.STABLE else None
     return {

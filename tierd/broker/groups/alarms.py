@@ -9,7 +9,7 @@ from typing import Generic, TypeVar
 Item = TypeVar("Item")
 
 
-class Alarms(Generic[Item]):
+class TimerQueue(Generic[Item]):
     """Entries cannot be cancelled; the caller ignores stale ones when they are due. Event loop thread only."""
 
     def __init__(self, now_ms: Callable[[], int], on_due: Callable[[], None]) -> None:

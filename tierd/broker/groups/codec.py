@@ -17,10 +17,10 @@ from typing import Final, NamedTuple
 
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import ID_BYTES, Uuid
-from tierd.broker.groups.model import StoredGroup, StoredMember
+from tierd.broker.groups.model import GroupRecord, MemberRecord
 from tierd.wire.errors import BadFrame
 from tierd.wire.primitives import I16, I32, compact_string, read_compact_string, read_string, string, uvarint
-from tierd.wire.schema import Input
+from tierd.wire.schema import DecodeCursor
 
 _I64: Final = struct.Struct(">q")
 _COMMIT_KEYS: Final = (0, 1)
@@ -39,7 +39,7 @@ class CommitKey(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Commit:
+class OffsetCommit:
     """A committed offset (the next offset that the group will read) and its metadata."""
 
     offset: int
@@ -49,7 +49,7 @@ class Commit:
     topic_id: Uuid | None = None
     expire_ms: int | None = None
     """Set only if the client requested its own retention time (OffsetCommit versions 2 to 4)."""
-    written_at: int = field(default=0, compare=False)
+    record_offset: int = field(default=0, compare=False)
     """The offset of this commit's record in `__consumer_offsets`."""
 
 
@@ -69,7 +69,7 @@ def encode_group_key(group: str) -> bytes:
     return I16.pack(_GROUP_KEY) + string(group)
 
 
-def encode_commit(commit: Commit, *, legacy: bool = False) -> bytes:
+def encode_commit(commit: OffsetCommit, *, legacy: bool = False) -> bytes:
     """*legacy* selects version 3, which has no topic id. Kafka before 3.5 cannot load a later version."""
     if commit.expire_ms is not None:
         times = _I64.pack(commit.commit_ms) + _I64.pack(commit.expire_ms)
@@ -91,7 +91,7 @@ def encode_commit(commit: Commit, *, legacy: bool = False) -> bytes:
     )
 
 
-def encode_group(group: StoredGroup, changed_ms: int) -> bytes:
+def encode_group(group: GroupRecord, changed_ms: int) -> bytes:
     """*changed_ms* is the wall-clock time of the state change."""
     head = [
         I16.pack(3),
@@ -105,7 +105,7 @@ def encode_group(group: StoredGroup, changed_ms: int) -> bytes:
     return b"".join(head + [_encode_member(member) for member in group.members])
 
 
-def _encode_member(member: StoredMember) -> bytes:
+def _encode_member(member: MemberRecord) -> bytes:
     return b"".join(
         [
             string(member.id),
@@ -133,7 +133,7 @@ def decode_key(raw: bytes, where: str) -> CommitKey | str | None:
         raise CorruptFile(where, 0, f"cannot decode record key: {error}") from error
 
 
-def decode_commit(raw: bytes, where: str, written_at: int = 0) -> Commit:
+def decode_commit(raw: bytes, where: str, written_at: int = 0) -> OffsetCommit:
     """Raise CorruptFile if the value is malformed or has an unknown version, so that no offset is silently lost."""
     try:
         source = _VersionedInput(raw)
@@ -142,14 +142,14 @@ def decode_commit(raw: bytes, where: str, written_at: int = 0) -> Commit:
         offset = source.i64()
         epoch = source.i32() if source.version >= 3 else -1
         metadata, committed = source.text(), source.i64()
-        return Commit(
+        return OffsetCommit(
             offset=offset,
             leader_epoch=None if epoch < 0 else epoch,
             metadata=metadata,
             commit_ms=committed,
             topic_id=source.topic_id() if source.compact else None,
             expire_ms=_none_if_negative(source.i64()) if source.version == 1 else None,
-            written_at=written_at,
+            record_offset=written_at,
         )
     except (struct.error, IndexError, UnicodeDecodeError, BadFrame) as error:
         raise CorruptFile(where, 0, f"cannot decode committed offset: {error}") from error
@@ -159,7 +159,7 @@ def _none_if_negative(value: int) -> int | None:
     return None if value < 0 else value
 
 
-def decode_group(raw: bytes, where: str) -> StoredGroup:
+def decode_group(raw: bytes, where: str) -> GroupRecord:
     """Raise CorruptFile if the value is malformed or has an unknown version."""
     try:
         source = _VersionedInput(raw)
@@ -169,18 +169,18 @@ def decode_group(raw: bytes, where: str) -> StoredGroup:
         protocol, leader = source.nullable_text(), source.nullable_text()
         changed = source.i64() if source.version >= 2 else -1
         members = tuple([_decode_member(source) for _ in range(source.length())])
-        return StoredGroup(protocol_type, generation, protocol, leader, members, _none_if_negative(changed))
+        return GroupRecord(protocol_type, generation, protocol, leader, members, _none_if_negative(changed))
     except (struct.error, IndexError, UnicodeDecodeError, BadFrame) as error:
         raise CorruptFile(where, 0, f"cannot decode group metadata: {error}") from error
 
 
-def _decode_member(source: "_VersionedInput") -> StoredMember:
+def _decode_member(source: "_VersionedInput") -> MemberRecord:
     member_id = source.text()
     instance_id = source.nullable_text() if source.version >= 3 else None
     client_id, client_host = source.text(), source.text()
     rebalance = source.i32() if source.version >= 1 else None
     session = source.i32()
-    member = StoredMember(
+    member = MemberRecord(
         member_id,
         instance_id,
         client_id,
@@ -195,7 +195,7 @@ def _decode_member(source: "_VersionedInput") -> StoredMember:
     return member
 
 
-class _VersionedInput(Input):
+class _VersionedInput(DecodeCursor):
     """Reads a key or value that starts with its version. Values use compact encoding from version 4; keys never do."""
 
     __slots__ = ("compact", "version")

@@ -14,28 +14,28 @@ from typing import Protocol
 from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
 from tierd.base.ids import Uuid
-from tierd.broker.groups.alarms import Alarms
+from tierd.broker.groups.alarms import TimerQueue
 from tierd.broker.groups.codec import CommitKey, encode_commit, encode_commit_key, encode_group, encode_group_key
 from tierd.broker.groups.consumer.group import ConsumerGroup
 from tierd.broker.groups.consumer.model import ConsumerState
-from tierd.broker.groups.consumer.records import Row, difference
-from tierd.broker.groups.errors import GroupTooLarge, NotReady
-from tierd.broker.groups.machine import Group
+from tierd.broker.groups.consumer.records import Row, diff_records
+from tierd.broker.groups.errors import CoordinatorNotAvailable, GroupRecordTooLarge
+from tierd.broker.groups.machine import ClassicGroup
 from tierd.broker.groups.memory import (
     Commits,
     GroupMemory,
     commit_bytes,
     commits_bytes,
-    least_bytes,
+    min_records_bytes,
     offsets_bytes,
     offsets_growth_bytes,
 )
-from tierd.broker.groups.model import Action, GroupLimits, Join, JoinAnswer, Persist, StoredGroup, SyncAnswer
+from tierd.broker.groups.model import Action, GroupLimits, GroupRecord, JoinRequest, JoinResult, Persist, SyncResult
 from tierd.broker.groups.ports import OFFSETS_TOPIC
 from tierd.broker.groups.replay import GroupReplay
 from tierd.broker.groups.shard import Shard
 from tierd.broker.key_hash import partition_of
-from tierd.broker.loading import Loading, OwnLog, read_all
+from tierd.broker.loading import LazyLoader, ReplayableLog, replay_partition
 from tierd.storage.batch import encode_batch
 from tierd.storage.errors import ProducerFenced
 from tierd.storage.header import TRANSACTIONAL
@@ -48,10 +48,10 @@ _IDLE_SWEEP_INTERVAL_MS = 1_000
 _IDLE_SWEEP_MAX_GROUPS = 500
 """Maximum number of idle groups deleted from one shard in one pass."""
 
-Answer = JoinAnswer | SyncAnswer
+Answer = JoinResult | SyncResult
 
 
-class OffsetsLog(OwnLog, Protocol):
+class OffsetsLog(ReplayableLog, Protocol):
     """The topic `__consumer_offsets`. Event loop thread only."""
 
     @property
@@ -71,7 +71,7 @@ class OffsetsLog(OwnLog, Protocol):
         """Return the log end offset. May raise TierdError."""
 
 
-class Coordinator:
+class GroupCoordinator:
     """Owns the shards and carries out the actions of the group state machines. Event loop thread only."""
 
     def __init__(
@@ -82,15 +82,15 @@ class Coordinator:
         self.limits = limits or GroupLimits()
         self._next_idle_sweep_ms = 0
         self.memory = GroupMemory(self.limits, self._delete_idle_groups)
-        self.on_read: Callable[[Shard], None] = lambda shard: None
+        self.on_loaded: Callable[[Shard], None] = lambda shard: None
         """Called after a shard has been loaded."""
         self._log = offsets
         self._clock = clock
-        self._shards = Loading(self._load, clock)
-        self._timers: Alarms[tuple[Shard, Group]] = Alarms(self.now_ms, self.run_due)
+        self._shards = LazyLoader(self._load, clock)
+        self._timers: TimerQueue[tuple[Shard, ClassicGroup]] = TimerQueue(self.now_ms, self.run_due)
 
     @property
-    def most_record_bytes(self) -> int:
+    def max_batch_bytes(self) -> int:
         """The maximum size of a batch written for one group."""
         return self._log.max_batch_bytes
 
@@ -107,10 +107,10 @@ class Coordinator:
         try:
             partitions = await self._log.ensure()
         except (TierdError, OSError) as error:
-            raise NotReady(f"{OFFSETS_TOPIC}: {error}") from error
+            raise CoordinatorNotAvailable(f"{OFFSETS_TOPIC}: {error}") from error
         shard = await self._shards.get(partition_of(group_id, partitions))
         if (reason := shard.damaged.get(group_id)) is not None:
-            raise NotReady(f"{OFFSETS_TOPIC}-{shard.index}: {reason}")
+            raise CoordinatorNotAvailable(f"{OFFSETS_TOPIC}-{shard.index}: {reason}")
         return shard
 
     async def load(self, index: int) -> Shard:
@@ -128,13 +128,13 @@ class Coordinator:
     async def _load(self, index: int) -> Shard:
         replay = GroupReplay(f"{OFFSETS_TOPIC}-{index}")
         try:
-            await read_all(self._log, index, replay, "groups")
+            await replay_partition(self._log, index, replay, "groups")
         except (TierdError, OSError) as error:
             log.error("cannot load groups", extra={"partition": replay.where, "error": str(error)})
-            raise NotReady(f"{replay.where}: {error}") from error
-        for reason in replay.wrong:
+            raise CoordinatorNotAvailable(f"{replay.where}: {error}") from error
+        for reason in replay.errors:
             log.error("cannot decode group record", extra={"partition": replay.where, "error": reason})
-        shard = Shard(index, pending=replay.pending, damaged=replay.without_damaged())
+        shard = Shard(index, pending=replay.pending, damaged=replay.drop_damaged())
         pending = replay.pending.commits()
         self.memory.held_bytes += sum(commit_bytes(key.topic, commit) for key, commit in pending)
         for key, commit in replay.commits.items():
@@ -142,30 +142,30 @@ class Coordinator:
         for group_id, commits in shard.commits.items():
             self.memory.held_bytes += offsets_bytes(group_id) + commits_bytes(commits, commits)
         for group_id, stored in replay.groups.items():
-            self.arm(shard, self._restore_group(shard, group_id, stored))
+            self.schedule(shard, self._restore_group(shard, group_id, stored))
         for group_id, state in replay.consumers.groups.items():
             consumers = shard.consumers[group_id] = self.consumer_group(group_id, state)
             self.memory.recount(consumers)
-        self.on_read(shard)
+        self.on_loaded(shard)
         if replay.groups or replay.commits:
             log_fields = {"partition": replay.where, "groups": len(replay.groups), "offsets": len(replay.commits)}
             log.info("groups loaded", extra=log_fields)
         return shard
 
-    def _restore_group(self, shard: Shard, group_id: str, stored: StoredGroup) -> Group:
-        group = shard.groups[group_id] = Group(group_id, self.limits)
+    def _restore_group(self, shard: Shard, group_id: str, stored: GroupRecord) -> ClassicGroup:
+        group = shard.groups[group_id] = ClassicGroup(group_id, self.limits)
         group.load(stored, self.now_ms())
         self.memory.recount(group)
         return group
 
     # groups
 
-    def take_over(self, shard: Shard, group_id: str, stored: StoredGroup, *, settled: bool) -> None:
+    def install_downgraded(self, shard: Shard, group_id: str, stored: GroupRecord, *, settled: bool) -> None:
         """Install and persist a classic group downgraded from the consumer protocol. Rebalance unless *settled*."""
         group = self._restore_group(shard, group_id, stored)
-        self.act(shard, group, [] if settled else group.start_over(self.now_ms()))
+        self.execute(shard, group, [] if settled else group.force_rebalance(self.now_ms()))
 
-    def admit(self, shard: Shard, group_id: str, request: Join) -> Group:
+    def admit(self, shard: Shard, group_id: str, request: JoinRequest) -> ClassicGroup:
         """Return the group that *request* wants to join, creating and persisting it if it is new.
 
         Raise GroupRecordTooLarge or GroupMemoryFull if the member would exceed a limit, or CoordinatorNotAvailable.
@@ -173,12 +173,12 @@ class Coordinator:
         group = shard.groups.get(group_id)
         is_new = group is None
         if group is None:
-            group = Group(group_id, self.limits)
+            group = ClassicGroup(group_id, self.limits)
             self.memory.recount(group)
         try:
             self._reserve_for_member(group, request)
             if is_new:
-                self._write_group(shard, group, group.stored())
+                self._write_group(shard, group, group.to_record())
         except TierdError:
             if is_new:
                 self.memory.held_bytes -= group.counted_bytes
@@ -186,13 +186,15 @@ class Coordinator:
         shard.groups[group_id] = group
         return group
 
-    def _reserve_for_member(self, group: Group, request: Join) -> None:
+    def _reserve_for_member(self, group: ClassicGroup, request: JoinRequest) -> None:
         max_bytes = self._log.max_batch_bytes
         growth_bytes = group.growth_bytes(request)
         # The memory estimate is an upper bound on the record size, so compute the latter only if the former is over.
-        if group.counted_bytes + growth_bytes > max_bytes and (size := group.stored_bytes(request)) > max_bytes:
-            raise GroupTooLarge(f"group record of {size} bytes exceeds the {OFFSETS_TOPIC} limit of {max_bytes} bytes")
-        self.memory.take(growth_bytes, group.id)
+        if group.counted_bytes + growth_bytes > max_bytes and (size := group.record_bytes(request)) > max_bytes:
+            raise GroupRecordTooLarge(
+                f"group record of {size} bytes exceeds the {OFFSETS_TOPIC} limit of {max_bytes} bytes"
+            )
+        self.memory.reserve(growth_bytes, group.id)
         group.counted_bytes += growth_bytes
 
     def _delete_idle_groups(self, keep_id: str) -> None:
@@ -202,92 +204,96 @@ class Coordinator:
             return
         self._next_idle_sweep_ms = now_ms + _IDLE_SWEEP_INTERVAL_MS
         for shard in self._shards.ready.values():
-            idle = (group for group in shard.groups.values() if group.idle and not shard.keeps_offsets(group.id))
+            idle = (group for group in shard.groups.values() if group.is_idle and not shard.has_offsets(group.id))
             to_delete = list(itertools.islice((group for group in idle if group.id != keep_id), _IDLE_SWEEP_MAX_GROUPS))
-            self.forget(shard, (), [group.id for group in to_delete])
+            self.delete(shard, (), [group.id for group in to_delete])
 
     def consumer_group(self, group_id: str, state: ConsumerState) -> ConsumerGroup:
         """Create a KIP-848 group object without persisting it."""
         session_ms = self.limits.consumer_session_ms
         return ConsumerGroup(group_id, state, session_ms=session_ms, now_ms=self.now_ms(), wall_ms=self.wall_ms())
 
-    def act(self, shard: Shard, group: Group, actions: Sequence[Action]) -> None:
+    def execute(self, shard: Shard, group: ClassicGroup, actions: Sequence[Action]) -> None:
         """Carry out *actions* in order. If persisting the group fails, the responses after it become errors."""
         failed: ErrorCode | None = None
         for action in actions:
             if isinstance(action, Persist):
                 failed = self._persist(shard, group, action) or failed
             else:
-                _respond(action.ticket, action.answer if failed is None else _as_error(action.answer, failed))
+                _respond(action.ticket, action.result if failed is None else _as_error(action.result, failed))
         if failed is not None:
-            self.act(shard, group, group.start_over(self.now_ms()))  # rebalance, since the state was not persisted
-        self.arm(shard, group)
+            self.execute(
+                shard, group, group.force_rebalance(self.now_ms())
+            )  # rebalance, since the state was not persisted
+        self.schedule(shard, group)
 
-    def _persist(self, shard: Shard, group: Group, action: Persist) -> ErrorCode | None:
+    def _persist(self, shard: Shard, group: ClassicGroup, action: Persist) -> ErrorCode | None:
         """Write the group record. On failure, return the error code that Kafka would send."""
         try:
             self._write_group(shard, group, action.group, self._log.max_batch_bytes)
-        except (NotReady, GroupTooLarge) as error:
+        except (CoordinatorNotAvailable, GroupRecordTooLarge) as error:
             log.warning("cannot persist group metadata", extra={"group": group.id, "error": str(error)})
-            too_large = isinstance(error, GroupTooLarge)
+            too_large = isinstance(error, GroupRecordTooLarge)
             return ErrorCode.UNKNOWN_SERVER_ERROR if too_large else ErrorCode.COORDINATOR_NOT_AVAILABLE
         self.memory.recount(group)
         return None
 
     def commit(self, shard: Shard, group_id: str, commits: Commits) -> None:
         """Write offsets, then make them visible. On any of the `groups.errors` exceptions, none is committed."""
-        self.check_number(group_id, len(commits))
+        self.check_offset_count(group_id, len(commits))
         growth_bytes = offsets_growth_bytes(group_id, shard.commits.get(group_id), commits)
-        self.memory.take(growth_bytes, group_id)
+        self.memory.reserve(growth_bytes, group_id)
         try:
-            written_at = self.write(shard, self.commit_rows(group_id, commits), self.most_record_bytes)
-        except (NotReady, GroupTooLarge):
+            written_at = self.write(shard, self.commit_rows(group_id, commits), self.max_batch_bytes)
+        except (CoordinatorNotAvailable, GroupRecordTooLarge):
             self.memory.held_bytes -= growth_bytes
             raise
         offsets = shard.commits.setdefault(group_id, {})
         for record_offset, (tp, commit) in enumerate(commits.items(), written_at):
-            offsets[tp] = replace(commit, written_at=record_offset)
+            offsets[tp] = replace(commit, record_offset=record_offset)
 
-    def check_number(self, group_id: str, count: int) -> None:
+    def check_offset_count(self, group_id: str, count: int) -> None:
         """Raise GroupRecordTooLarge if *count* offsets cannot fit in one batch even at their minimum size."""
-        if least_bytes(group_id, count) > self.most_record_bytes:
-            raise GroupTooLarge(f"{count} offsets exceed the {OFFSETS_TOPIC} limit of {self.most_record_bytes} bytes")
+        if min_records_bytes(group_id, count) > self.max_batch_bytes:
+            raise GroupRecordTooLarge(
+                f"{count} offsets exceed the {OFFSETS_TOPIC} limit of {self.max_batch_bytes} bytes"
+            )
 
-    async def forget_topic(self, topic: str, topic_id: Uuid) -> int:
+    async def delete_topic_offsets(self, topic: str, topic_id: Uuid) -> int:
         """Delete the offsets of a deleted topic and return their number. May raise CoordinatorNotAvailable.
 
         Offsets of a newer topic with the same name are kept.
         """
         dropped = 0
         for shard in await self.load_all():
-            keys = shard.of_topic(topic, topic_id)
-            self.forget(shard, keys)
+            keys = shard.offsets_of_topic(topic, topic_id)
+            self.delete(shard, keys)
             dropped += len(keys)
         return dropped
 
-    def forget(self, shard: Shard, offsets: Collection[CommitKey], groups: Collection[str] = ()) -> None:
+    def delete(self, shard: Shard, offsets: Collection[CommitKey], groups: Collection[str] = ()) -> None:
         """Write tombstones for offsets and groups, then unload them. On CoordinatorNotAvailable, all are kept."""
         classic = [shard.groups[group_id] for group_id in groups if group_id in shard.groups]
         rows: list[Row] = [(encode_commit_key(key), None) for key in offsets]
         rows += [(encode_group_key(group.id), None) for group in classic]
         consumers = [shard.consumers[group_id] for group_id in groups if group_id in shard.consumers]
         for consumer_group in consumers:
-            rows += difference(consumer_group.id, consumer_group.state, None)
+            rows += diff_records(consumer_group.id, consumer_group.state, None)
         if rows:
             self.write(shard, rows)
         for key in offsets:
             self._drop(shard, key)
         for group in classic:
-            self.let_go(shard, group)
+            self.unload(shard, group)
         for consumer_group in consumers:
-            self.let_go(shard, consumer_group)
+            self.unload(shard, consumer_group)
 
-    def let_go(
-        self, shard: Shard, group: Group | ConsumerGroup, error: ErrorCode = ErrorCode.COORDINATOR_NOT_AVAILABLE
+    def unload(
+        self, shard: Shard, group: ClassicGroup | ConsumerGroup, error: ErrorCode = ErrorCode.COORDINATOR_NOT_AVAILABLE
     ) -> None:
         """Remove a group from memory after its tombstone was written. Its waiting requests fail with *error*."""
-        if isinstance(group, Group):
-            self.act(shard, group, group.die(error))
+        if isinstance(group, ClassicGroup):
+            self.execute(shard, group, group.mark_dead(error))
             del shard.groups[group.id]
         else:
             del shard.consumers[group.id]
@@ -309,7 +315,9 @@ class Coordinator:
             for tp, commit in commits.items()
         ]
 
-    def _write_group(self, shard: Shard, group: Group, stored: StoredGroup, max_bytes: int | None = None) -> None:
+    def _write_group(
+        self, shard: Shard, group: ClassicGroup, stored: GroupRecord, max_bytes: int | None = None
+    ) -> None:
         group.changed_ms = now_ms = self._clock.now_ms()
         self.write(shard, [(encode_group_key(group.id), encode_group(stored, now_ms))], max_bytes)
 
@@ -327,14 +335,16 @@ class Coordinator:
         # Base sequence 0 is what Kafka's coordinator writes.
         batch = encode_batch(records, base_sequence=0, producer_id=producer_id, producer_epoch=epoch, attributes=bits)
         if max_bytes is not None and len(batch) > max_bytes:
-            raise GroupTooLarge(f"batch of {len(batch)} bytes exceeds the {OFFSETS_TOPIC} limit of {max_bytes} bytes")
+            raise GroupRecordTooLarge(
+                f"batch of {len(batch)} bytes exceeds the {OFFSETS_TOPIC} limit of {max_bytes} bytes"
+            )
         try:
             self._log.append(shard.index, batch)
             return self._log.end(shard.index) - len(records)
         except ProducerFenced:
             raise
         except (TierdError, OSError) as error:
-            raise NotReady(f"{OFFSETS_TOPIC}-{shard.index}: {error}") from error
+            raise CoordinatorNotAvailable(f"{OFFSETS_TOPIC}-{shard.index}: {error}") from error
 
     # timers
 
@@ -342,25 +352,25 @@ class Coordinator:
         """Call `tick` on every classic group whose deadline has passed."""
         now_ms = self.now_ms()
         for due_ms, (shard, group) in self._timers.due(now_ms):
-            if due_ms == group.armed_ms:
-                group.armed_ms = None
+            if due_ms == group.scheduled_ms:
+                group.scheduled_ms = None
             if group.wake_ms is not None and group.wake_ms <= now_ms:
-                self.act(shard, group, group.tick(now_ms))
+                self.execute(shard, group, group.tick(now_ms))
                 self.memory.recount(group)
             else:
-                self.arm(shard, group)
+                self.schedule(shard, group)
 
     def close(self) -> None:
         """Stop the timers. Waiting requests end when their connections are closed."""
         self._timers.close()
         self._shards.close()
 
-    def arm(self, shard: Shard, group: Group) -> None:
+    def schedule(self, shard: Shard, group: ClassicGroup) -> None:
         """Schedule the group's next tick. Call this after anything that may have moved its deadlines."""
         wake_ms = group.wake_ms
-        if wake_ms is None or (group.armed_ms is not None and group.armed_ms <= wake_ms):
+        if wake_ms is None or (group.scheduled_ms is not None and group.scheduled_ms <= wake_ms):
             return
-        group.armed_ms = wake_ms
+        group.scheduled_ms = wake_ms
         self._timers.set(wake_ms, (shard, group))
 
 
@@ -371,6 +381,6 @@ def _respond(ticket: object, answer: Answer) -> None:
 
 
 def _as_error(answer: Answer, error: ErrorCode) -> Answer:
-    if isinstance(answer, JoinAnswer):
-        return JoinAnswer(error=error, member_id=answer.member_id)
-    return SyncAnswer(error=error)
+    if isinstance(answer, JoinResult):
+        return JoinResult(error=error, member_id=answer.member_id)
+    return SyncResult(error=error)

@@ -16,14 +16,14 @@ import asyncio
 import logging
 from collections.abc import Iterator
 
-from tierd.broker.groups.codec import Commit, CommitKey
-from tierd.broker.groups.coordinator import Coordinator
-from tierd.broker.groups.errors import NotReady
-from tierd.broker.groups.machine import Group
+from tierd.broker.groups.codec import CommitKey, OffsetCommit
+from tierd.broker.groups.coordinator import GroupCoordinator
+from tierd.broker.groups.errors import CoordinatorNotAvailable
+from tierd.broker.groups.machine import ClassicGroup
 from tierd.broker.groups.model import State
 from tierd.broker.groups.shard import Shard
-from tierd.broker.groups.subscribed import reads, topics_of
-from tierd.broker.turns import in_turns
+from tierd.broker.groups.subscribed import is_subscribed, subscribed_topics
+from tierd.broker.turns import iter_yielding
 
 log = logging.getLogger(__name__)
 
@@ -31,7 +31,7 @@ _YIELD_EVERY = 100
 """Groups processed before yielding to the event loop."""
 
 
-def expired(shard: Shard, group_id: str, *, now_ms: int, keep_ms: int) -> Iterator[CommitKey]:
+def expired_offsets(shard: Shard, group_id: str, *, now_ms: int, keep_ms: int) -> Iterator[CommitKey]:
     """Yield the group's offsets that have expired at wall-clock time *now_ms*."""
     group, consumers = shard.groups.get(group_id), shard.consumers.get(group_id)
     if group is not None and not _may_expire(group):
@@ -41,34 +41,34 @@ def expired(shard: Shard, group_id: str, *, now_ms: int, keep_ms: int) -> Iterat
     )
     for (topic, partition), commit in shard.commits.get(group_id, {}).items():
         key = CommitKey(group_id, topic, partition)
-        subscribed = reads(group, topic) if consumers is None else consumers.reads(topic)
+        subscribed = is_subscribed(group, topic) if consumers is None else consumers.is_subscribed(topic)
         if key not in shard.pending and not subscribed and _is_expired(commit, empty_ms, now_ms, keep_ms):
             yield key
 
 
-def _may_expire(group: Group) -> bool:
+def _may_expire(group: ClassicGroup) -> bool:
     """Return whether the group's state allows expiration. One that was never joined is treated like no group."""
     if group.protocol_type is None or group.state is State.EMPTY:
-        return group.idle
-    return group.state is State.STABLE and topics_of(group) is not None
+        return group.is_idle
+    return group.state is State.STABLE and subscribed_topics(group) is not None
 
 
-def _empty_since_ms(group: Group | None) -> int | None:
+def _empty_since_ms(group: ClassicGroup | None) -> int | None:
     """Return when the last member left, or None if the group has members or never had any."""
     return None if group is None or group.protocol_type is None or group.members else group.changed_ms
 
 
-def _is_expired(commit: Commit, empty_ms: int | None, now_ms: int, keep_ms: int) -> bool:
+def _is_expired(commit: OffsetCommit, empty_ms: int | None, now_ms: int, keep_ms: int) -> bool:
     if commit.expire_ms is not None:
         return now_ms >= commit.expire_ms
     # Kafka uses only the time the group became empty, but an administrator may have reset the offset since.
     return now_ms - max(commit.commit_ms, empty_ms or 0) >= keep_ms
 
 
-class OffsetsExpiry:
+class OffsetExpiration:
     """Checks all groups for expired offsets every *every_ms* until `stop` is called. Event loop thread only."""
 
-    def __init__(self, coordinator: Coordinator, *, keep_ms: int, every_ms: int) -> None:
+    def __init__(self, coordinator: GroupCoordinator, *, keep_ms: int, every_ms: int) -> None:
         self._coordinator = coordinator
         self._keep_ms = keep_ms
         self._every_ms = every_ms
@@ -93,20 +93,20 @@ class OffsetsExpiry:
         offsets = groups = 0
         try:
             for shard in await self._coordinator.load_all():
-                async for group_id in in_turns(shard.names(), _YIELD_EVERY):
+                async for group_id in iter_yielding(shard.group_ids(), _YIELD_EVERY):
                     counts = self._expire_group(shard, group_id)
                     offsets, groups = offsets + counts[0], groups + counts[1]
-        except NotReady as error:
+        except CoordinatorNotAvailable as error:
             log.warning("cannot expire offsets", extra={"why": str(error)})
         if offsets or groups:
             log.info("offsets expired", extra={"offsets": offsets, "groups": groups})
 
     def _expire_group(self, shard: Shard, group_id: str) -> tuple[int, int]:
         """Delete what has expired, and return the numbers of offsets and groups deleted."""
-        keys = list(expired(shard, group_id, now_ms=self._coordinator.wall_ms(), keep_ms=self._keep_ms))
+        keys = list(expired_offsets(shard, group_id, now_ms=self._coordinator.wall_ms(), keep_ms=self._keep_ms))
         group, consumers = shard.groups.get(group_id), shard.consumers.get(group_id)
-        empty = not consumers.state.members if consumers is not None else group is not None and group.idle
+        empty = not consumers.state.members if consumers is not None else group is not None and group.is_idle
         delete_group = empty and shard.offsets_of(group_id) <= set(keys)
         if keys or delete_group:
-            self._coordinator.forget(shard, keys, [group_id] if delete_group else ())
+            self._coordinator.delete(shard, keys, [group_id] if delete_group else ())
         return len(keys), int(delete_group)

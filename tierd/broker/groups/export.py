@@ -12,8 +12,8 @@ from typing import Protocol
 
 from tierd.base.errors import TierdError
 from tierd.base.ids import NO_ID
-from tierd.broker.groups.codec import Commit
-from tierd.broker.groups.coordinator import Coordinator, OffsetsLog
+from tierd.broker.groups.codec import OffsetCommit
+from tierd.broker.groups.coordinator import GroupCoordinator, OffsetsLog
 from tierd.broker.groups.shard import Shard
 from tierd.remote.failures import Failure, Operation
 from tierd.remote.groups import GroupFile, GroupOffset, GroupOffsets, encode_groups
@@ -21,15 +21,15 @@ from tierd.remote.view import Claim, ClaimState
 
 log = logging.getLogger(__name__)
 
-MOST_BYTES = 32 * 1024 * 1024
+MAX_BYTES = 32 * 1024 * 1024
 """Maximum size of a backup file. It is more than the groups can reach within their memory limit."""
 _RESTORE_BATCH_SIZE = 100
 """Offsets per batch during a restore."""
 
-Committed = Mapping[tuple[str, int], Commit]
+Committed = Mapping[tuple[str, int], OffsetCommit]
 
 
-class GroupsTier(Protocol):
+class OffsetBackupStore(Protocol):
     """The part of the tierer's interface that the backup uses."""
 
     @property
@@ -38,10 +38,12 @@ class GroupsTier(Protocol):
     async def keep_groups(self, raw: bytes) -> None: ...
 
 
-class OffsetsExport:
+class OffsetBackup:
     """Uploads the offsets every *every_ms* if they have changed. Event loop thread only; cancel `run` to stop it."""
 
-    def __init__(self, coordinator: Coordinator, offsets: OffsetsLog, tier: GroupsTier, every_ms: int) -> None:
+    def __init__(
+        self, coordinator: GroupCoordinator, offsets: OffsetsLog, tier: OffsetBackupStore, every_ms: int
+    ) -> None:
         self._coordinator = coordinator
         self._offsets = offsets
         self._tier = tier
@@ -73,11 +75,11 @@ class OffsetsExport:
         if self._end_offsets() == self._exported_ends:
             return
         shards = await self._coordinator.load_all()
-        ends, snapshot = self._end_offsets(), cut_of(shards)
+        ends, snapshot = self._end_offsets(), snapshot_offsets(shards)
         raw = await asyncio.to_thread(encode_groups, self._coordinator.wall_ms(), _groups(snapshot))
-        if len(raw) > MOST_BYTES:
+        if len(raw) > MAX_BYTES:
             log.error("committed offsets are too large to back up", extra={"bytes": len(raw)})
-            error = f"the offsets take {len(raw)} bytes and the limit is {MOST_BYTES}; delete unused consumer groups"
+            error = f"the offsets take {len(raw)} bytes and the limit is {MAX_BYTES}; delete unused consumer groups"
             self.failure = Failure(operation=Operation.GROUP_FILE, error=error)
         else:
             await self._tier.keep_groups(raw)
@@ -89,7 +91,7 @@ class OffsetsExport:
         return tuple(self._offsets.end(index) for index in range(self._offsets.count() or 0))
 
 
-def cut_of(shards: Iterable[Shard]) -> list[tuple[str, Committed]]:
+def snapshot_offsets(shards: Iterable[Shard]) -> list[tuple[str, Committed]]:
     """Copy the current offsets of every group that has any."""
     return [(group, dict(commits)) for shard in shards for group, commits in shard.commits.items() if commits]
 
@@ -99,7 +101,7 @@ def _groups(snapshot: Iterable[tuple[str, Committed]]) -> Iterator[GroupOffsets]
         yield GroupOffsets(group, tuple(_offset(*tp, commit) for tp, commit in commits.items()))
 
 
-def _offset(topic: str, partition: int, commit: Commit) -> GroupOffset:
+def _offset(topic: str, partition: int, commit: OffsetCommit) -> GroupOffset:
     return GroupOffset(
         topic,
         None if commit.topic_id == NO_ID else commit.topic_id,
@@ -113,7 +115,7 @@ def _offset(topic: str, partition: int, commit: Commit) -> GroupOffset:
 
 
 @dataclass(slots=True)
-class Restored:
+class RestoreCounts:
     """Counts of what a restore did."""
 
     groups: int = 0
@@ -124,16 +126,16 @@ class Restored:
     """Offsets of partitions that no longer exist."""
 
 
-EndOf = Callable[[GroupOffset], int | None]
+EndOffsetLookup = Callable[[GroupOffset], int | None]
 """Returns the log end offset of a committed offset's partition, or None if the partition no longer exists."""
 
 
-async def restore(file: GroupFile, coordinator: Coordinator, end_of: EndOf) -> Restored:
+async def restore(file: GroupFile, coordinator: GroupCoordinator, end_of: EndOffsetLookup) -> RestoreCounts:
     """Commit the offsets in *file*, before clients connect. Idempotent; may raise TierdError. An offset beyond the log
     end offset is lowered to it, or the group would skip the records that are written next."""
-    restored, groups = Restored(), set[str]()
+    restored, groups = RestoreCounts(), set[str]()
     for group in file.groups:
-        commits: dict[tuple[str, int], Commit] = {}
+        commits: dict[tuple[str, int], OffsetCommit] = {}
         for saved in group.offsets:
             end = end_of(saved)
             if end is None:
@@ -149,14 +151,14 @@ async def restore(file: GroupFile, coordinator: Coordinator, end_of: EndOf) -> R
     return restored
 
 
-def _clamped_commit(saved: GroupOffset, end: int) -> Commit:
-    commit = commit_of(saved)
+def _clamped_commit(saved: GroupOffset, end: int) -> OffsetCommit:
+    commit = to_commit(saved)
     return commit if saved.offset <= end else replace(commit, offset=end, leader_epoch=None)
 
 
-def commit_of(saved: GroupOffset) -> Commit:
+def to_commit(saved: GroupOffset) -> OffsetCommit:
     """Convert an offset from a backup file."""
-    return Commit(
+    return OffsetCommit(
         offset=saved.offset,
         leader_epoch=saved.leader_epoch,
         metadata=saved.metadata,
@@ -166,7 +168,7 @@ def commit_of(saved: GroupOffset) -> Commit:
     )
 
 
-def _batches(commits: Mapping[tuple[str, int], Commit]) -> Iterator[dict[tuple[str, int], Commit]]:
+def _batches(commits: Mapping[tuple[str, int], OffsetCommit]) -> Iterator[dict[tuple[str, int], OffsetCommit]]:
     rows = iter(commits.items())
     while batch := dict(islice(rows, _RESTORE_BATCH_SIZE)):
         yield batch

@@ -6,17 +6,17 @@ import uuid
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
-from tierd.broker.groups.consumer.mixed import MixedGroups
-from tierd.broker.groups.coordinator import Coordinator
-from tierd.broker.groups.errors import GroupTooLarge, NoRoom, NotReady
-from tierd.broker.groups.machine import Group
-from tierd.broker.groups.model import Join, JoinAnswer, Sync, SyncAnswer
+from tierd.broker.groups.consumer.mixed import ClassicMemberAdapter
+from tierd.broker.groups.coordinator import GroupCoordinator
+from tierd.broker.groups.errors import CoordinatorNotAvailable, GroupMemoryFull, GroupRecordTooLarge
+from tierd.broker.groups.machine import ClassicGroup
+from tierd.broker.groups.model import JoinRequest, JoinResult, SyncRequest, SyncResult
 from tierd.broker.groups.offset_handlers import OffsetHandlers
-from tierd.broker.groups.ports import Fields, Handler, Nodes, Topics
+from tierd.broker.groups.ports import CoordinatorLocator, Fields, Handler, TopicLookup
 from tierd.broker.groups.shard import Shard
-from tierd.broker.groups.txn_offsets import TxnOffsets
-from tierd.broker.transactions.ports import Verifier
-from tierd.broker.turns import in_turns
+from tierd.broker.groups.txn_offsets import TxnOffsetCommitHandler
+from tierd.broker.transactions.ports import TransactionVerifier
+from tierd.broker.turns import iter_yielding
 from tierd.wire.api import ApiKey
 from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader
@@ -24,9 +24,9 @@ from tierd.wire.header import RequestHeader
 log = logging.getLogger(__name__)
 
 
-_Lookup = tuple[Shard, Group] | Shard | ErrorCode
+_Lookup = tuple[Shard, ClassicGroup] | Shard | ErrorCode
 """A classic group with its shard, only the shard for a KIP-848 group, or an error."""
-_Answer = TypeVar("_Answer", JoinAnswer, SyncAnswer)
+_Answer = TypeVar("_Answer", JoinResult, SyncResult)
 
 _GROUP, _TRANSACTION = 0, 1
 _YIELD_EVERY: Final = 200
@@ -41,12 +41,12 @@ class GroupHandlers:
 
     def __init__(
         self,
-        coordinator: Coordinator,
-        topics: Topics,
-        nodes: Nodes,
+        coordinator: GroupCoordinator,
+        topics: TopicLookup,
+        nodes: CoordinatorLocator,
         *,
-        verifier: Verifier,
-        mixed: MixedGroups,
+        verifier: TransactionVerifier,
+        mixed: ClassicMemberAdapter,
         sees: Callable[[RequestHeader], Callable[[str], bool]] = lambda header: lambda topic: True,
         new_id: Callable[[], str] = lambda: str(uuid.uuid4()),
     ) -> None:
@@ -56,7 +56,7 @@ class GroupHandlers:
         self._classic_members = mixed
         self._topic_filter = sees
         self._offsets = OffsetHandlers(coordinator, topics)
-        self._txn_offsets = TxnOffsets(coordinator, self._offsets, verifier)
+        self._txn_offsets = TxnOffsetCommitHandler(coordinator, self._offsets, verifier)
 
     def table(self) -> dict[ApiKey, Handler]:
         return {
@@ -78,7 +78,7 @@ class GroupHandlers:
             message = "NONE" if lookup["error_code"] == ErrorCode.NONE else lookup["error_message"]
             return {**lookup, "error_message": message}
         listener = header.session.listener
-        keys = in_turns(request.coordinator_keys, _YIELD_EVERY)
+        keys = iter_yielding(request.coordinator_keys, _YIELD_EVERY)
         rows = [{"key": key, **self._locate(key_type, key, listener)} async for key in keys]
         return {"coordinators": rows}
 
@@ -111,7 +111,7 @@ class GroupHandlers:
             ],
         }
 
-    def _validate_join(self, request: Any) -> JoinAnswer | None:
+    def _validate_join(self, request: Any) -> JoinResult | None:
         limits = self._coordinator.limits
         if not request.group_id:
             error = ErrorCode.INVALID_GROUP_ID
@@ -121,10 +121,10 @@ class GroupHandlers:
             error = ErrorCode.INCONSISTENT_GROUP_PROTOCOL
         else:
             return None
-        return JoinAnswer(error=error, member_id=request.member_id)
+        return JoinResult(error=error, member_id=request.member_id)
 
-    async def _join(self, header: RequestHeader, request: Any) -> JoinAnswer:
-        ticket: asyncio.Future[JoinAnswer] = asyncio.get_running_loop().create_future()
+    async def _join(self, header: RequestHeader, request: Any) -> JoinResult:
+        ticket: asyncio.Future[JoinResult] = asyncio.get_running_loop().create_future()
         join_request = self._to_join(header, request, ticket)
         try:
             shard = await self._coordinator.shard(request.group_id)
@@ -134,30 +134,32 @@ class GroupHandlers:
                 if answer is not None:
                     return answer
             if request.member_id and request.group_id not in shard.groups:
-                return JoinAnswer(error=ErrorCode.UNKNOWN_MEMBER_ID, member_id=request.member_id)
+                return JoinResult(error=ErrorCode.UNKNOWN_MEMBER_ID, member_id=request.member_id)
             if request.group_id in shard.consumers:
-                self._coordinator.forget(shard, (), [request.group_id])
+                self._coordinator.delete(shard, (), [request.group_id])
             group = self._coordinator.admit(shard, request.group_id, join_request)
-        except NotReady:
-            return JoinAnswer(error=ErrorCode.COORDINATOR_NOT_AVAILABLE, member_id=request.member_id)
-        except (GroupTooLarge, NoRoom) as error:
+        except CoordinatorNotAvailable:
+            return JoinResult(error=ErrorCode.COORDINATOR_NOT_AVAILABLE, member_id=request.member_id)
+        except (GroupRecordTooLarge, GroupMemoryFull) as error:
             log_fields = {"group": request.group_id, "client": header.client_id, "why": str(error)}
             log.warning("JoinGroup rejected", extra=log_fields)
             # UNKNOWN_SERVER_ERROR is what Kafka returns when it fails to write an oversized group.
-            code = ErrorCode.UNKNOWN_SERVER_ERROR if isinstance(error, GroupTooLarge) else ErrorCode.POLICY_VIOLATION
-            return JoinAnswer(error=code, member_id=request.member_id)
-        self._coordinator.act(shard, group, group.join(join_request, self._coordinator.now_ms()))
+            code = (
+                ErrorCode.UNKNOWN_SERVER_ERROR if isinstance(error, GroupRecordTooLarge) else ErrorCode.POLICY_VIOLATION
+            )
+            return JoinResult(error=code, member_id=request.member_id)
+        self._coordinator.execute(shard, group, group.join(join_request, self._coordinator.now_ms()))
         answer = await self._await_response(shard, group, ticket)
         if answer.error not in (ErrorCode.NONE, ErrorCode.MEMBER_ID_REQUIRED):
             self._recount(shard, group)
         return answer
 
-    def _to_join(self, header: RequestHeader, request: Any, ticket: "asyncio.Future[JoinAnswer]") -> Join:
+    def _to_join(self, header: RequestHeader, request: Any, ticket: "asyncio.Future[JoinResult]") -> JoinRequest:
         instance_id = getattr(request, "group_instance_id", None)
-        return Join(
+        return JoinRequest(
             ticket=ticket,
             member_id=request.member_id,
-            fresh_id=f"{instance_id or header.client_id or ''}-{self._new_id()}",
+            new_id=f"{instance_id or header.client_id or ''}-{self._new_id()}",
             instance_id=instance_id,
             client_id=header.client_id or "",
             client_host=header.client_host,
@@ -166,21 +168,21 @@ class GroupHandlers:
             protocol_type=request.protocol_type,
             protocols=tuple((protocol.name, protocol.metadata) for protocol in request.protocols),
             id_required=header.version >= 4,
-            knows_skip=header.version >= 9,
+            supports_skip=header.version >= 9,
         )
 
-    async def _await_response(self, shard: Shard, group: Group, ticket: "asyncio.Future[_Answer]") -> _Answer:
+    async def _await_response(self, shard: Shard, group: ClassicGroup, ticket: "asyncio.Future[_Answer]") -> _Answer:
         """Wait for the state machine's response. Cancellation means that the client disconnected."""
         try:
             return await ticket
         except asyncio.CancelledError:
             now_ms = self._coordinator.now_ms()
             group.abandon(ticket, now_ms)
-            self._coordinator.act(shard, group, group.tick(now_ms))
+            self._coordinator.execute(shard, group, group.tick(now_ms))
             self._recount(shard, group)
             raise
 
-    def _recount(self, shard: Shard, group: Group) -> None:
+    def _recount(self, shard: Shard, group: ClassicGroup) -> None:
         """Update the group's memory usage, unless it was removed and its memory is already released."""
         if shard.groups.get(group.id) is group:
             self._coordinator.memory.recount(group)
@@ -190,7 +192,7 @@ class GroupHandlers:
             return ErrorCode.INVALID_GROUP_ID
         try:
             shard = await self._coordinator.shard(group_id)
-        except NotReady:
+        except CoordinatorNotAvailable:
             return ErrorCode.COORDINATOR_NOT_AVAILABLE
         group = shard.groups.get(group_id)
         if group is not None:
@@ -202,7 +204,7 @@ class GroupHandlers:
         if header.version >= _SYNC_PROTOCOL_VERSION and None in (request.protocol_type, request.protocol_name):
             return {"error_code": ErrorCode.INCONSISTENT_GROUP_PROTOCOL}
         lookup = await self._find(request.group_id)
-        answer = SyncAnswer(error=lookup) if isinstance(lookup, ErrorCode) else await self._sync(lookup, request)
+        answer = SyncResult(error=lookup) if isinstance(lookup, ErrorCode) else await self._sync(lookup, request)
         return {
             "error_code": answer.error,
             "protocol_type": answer.protocol_type,
@@ -210,9 +212,9 @@ class GroupHandlers:
             "assignment": answer.assignment,
         }
 
-    async def _sync(self, lookup: tuple[Shard, Group] | Shard, request: Any) -> SyncAnswer:
-        ticket: asyncio.Future[SyncAnswer] = asyncio.get_running_loop().create_future()
-        sync_request = Sync(
+    async def _sync(self, lookup: tuple[Shard, ClassicGroup] | Shard, request: Any) -> SyncResult:
+        ticket: asyncio.Future[SyncResult] = asyncio.get_running_loop().create_future()
+        sync_request = SyncRequest(
             ticket=ticket,
             member_id=request.member_id,
             instance_id=getattr(request, "group_instance_id", None),
@@ -224,7 +226,7 @@ class GroupHandlers:
         if isinstance(lookup, Shard):
             return self._classic_members.sync(lookup, request.group_id, sync_request)
         shard, group = lookup
-        self._coordinator.act(shard, group, group.sync(sync_request, self._coordinator.now_ms()))
+        self._coordinator.execute(shard, group, group.sync(sync_request, self._coordinator.now_ms()))
         return await self._await_response(shard, group, ticket)
 
     async def heartbeat(self, header: RequestHeader, request: Any) -> Fields:
@@ -238,7 +240,7 @@ class GroupHandlers:
         shard, group = lookup
         now_ms = self._coordinator.now_ms()
         error = group.heartbeat(request.member_id, instance_id, request.generation_id, now_ms)
-        self._coordinator.arm(shard, group)
+        self._coordinator.schedule(shard, group)
         return {"error_code": error}
 
     async def leave_group(self, header: RequestHeader, request: Any) -> Fields:
@@ -250,7 +252,9 @@ class GroupHandlers:
             return {"error_code": lookup}
         else:
             leaving = [(member.member_id, member.group_instance_id) for member in request.members]
-        errors = [self._leave(lookup, request.group_id, *member) async for member in in_turns(leaving, _YIELD_EVERY)]
+        errors = [
+            self._leave(lookup, request.group_id, *member) async for member in iter_yielding(leaving, _YIELD_EVERY)
+        ]
         if isinstance(lookup, tuple):
             self._recount(*lookup)
         if header.version < 3:
@@ -273,7 +277,7 @@ class GroupHandlers:
             )
         shard, group = lookup
         error, actions = group.leave(member_id, instance_id, self._coordinator.now_ms())
-        self._coordinator.act(shard, group, actions)
+        self._coordinator.execute(shard, group, actions)
         return error
 
 

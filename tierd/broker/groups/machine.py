@@ -10,24 +10,24 @@ Invariants:
 """
 
 from tierd.broker.groups.model import (
-    NEXT,
+    VALID_TRANSITIONS,
     Action,
-    Gathering,
     GroupLimits,
-    Join,
-    JoinAnswer,
+    GroupRecord,
+    InitialDelay,
     JoinedMember,
+    JoinRequest,
+    JoinResult,
     Member,
+    MemberRecord,
     Persist,
     Reply,
     State,
-    StoredGroup,
-    StoredMember,
-    Sync,
-    SyncAnswer,
+    SyncRequest,
+    SyncResult,
     Ticket,
 )
-from tierd.broker.groups.vote import Ballots, common_protocols, vote
+from tierd.broker.groups.vote import ProtocolVotes, common_protocols, select_protocol
 from tierd.wire.errors import ErrorCode
 
 _MAX_FOLLOWER_ASSIGNMENT_BYTES = 4096
@@ -37,7 +37,7 @@ _STORED_MEMBER_BYTES = 24
 """Size of a member's length prefixes and timeouts in the group metadata record."""
 
 
-class Group:
+class ClassicGroup:
     """One group of the classic rebalance protocol. Event loop thread only."""
 
     def __init__(self, group_id: str, limits: GroupLimits) -> None:
@@ -52,21 +52,21 @@ class Group:
         self.members: dict[str, Member] = {}
         self.wake_ms: int | None = None
         """The latest time at which `tick` must be called, or None if there is no deadline."""
-        self.armed_ms: int | None = None
+        self.scheduled_ms: int | None = None
         """The time for which the coordinator has scheduled `tick`."""
         self.counted_bytes = 0
         """The bytes that `GroupMemory` currently charges to this group."""
         self._limits = limits
-        self._initial_delay: Gathering | None = None
+        self._initial_delay: InitialDelay | None = None
         self._actions: list[Action] = []
-        self._votes = Ballots()
+        self._votes = ProtocolVotes()
         self._static_members: dict[str, str] = {}
         self._pending: dict[str, int] = {}  # expiry times of member ids that were issued but have not joined
         self._unsynced: set[str] = set()
         self._join_deadline: int | None = None
         self._sync_deadline: int | None = None
 
-    def load(self, stored: StoredGroup, now_ms: int) -> None:
+    def load(self, stored: GroupRecord, now_ms: int) -> None:
         """Restore the group from its record. Each member gets a full session timeout to send a heartbeat."""
         self.generation, self.changed_ms = stored.generation, stored.changed_ms
         self.protocol_type = stored.protocol_type or None
@@ -89,16 +89,16 @@ class Group:
         if len(self.members) > self._limits.max_size:
             self._rebalance(now_ms)
 
-    def stored(self) -> StoredGroup:
+    def to_record(self) -> GroupRecord:
         """Return the group's current state as a record."""
         protocol = self.protocol if self.members else None
-        return StoredGroup(
+        return GroupRecord(
             self.protocol_type or "",
             self.generation,
             protocol,
             self.leader if self.members else None,
             tuple(
-                StoredMember(
+                MemberRecord(
                     member.id,
                     member.instance_id,
                     member.client_id,
@@ -114,18 +114,18 @@ class Group:
 
     # requests
 
-    def join(self, request: Join, now_ms: int) -> list[Action]:
+    def join(self, request: JoinRequest, now_ms: int) -> list[Action]:
         """Handle JoinGroup. The response is among the returned actions or those of a later call."""
         error = self._join(request, now_ms)
         if error is not None:
-            self._reply(request.ticket, JoinAnswer(error=error, member_id=request.member_id))
+            self._reply(request.ticket, JoinResult(error=error, member_id=request.member_id))
         return self._take_actions()
 
-    def sync(self, request: Sync, now_ms: int) -> list[Action]:
+    def sync(self, request: SyncRequest, now_ms: int) -> list[Action]:
         """Handle SyncGroup. The leader's request completes those of all waiting members."""
         error = self._sync(request, now_ms)
         if error is not None:
-            self._reply(request.ticket, SyncAnswer(error=error))
+            self._reply(request.ticket, SyncResult(error=error))
         return self._take_actions()
 
     def heartbeat(self, member_id: str, instance_id: str | None, generation: int, now_ms: int) -> ErrorCode:
@@ -151,7 +151,7 @@ class Group:
         self._rebalance(now_ms)
         return ErrorCode.NONE, self._take_actions()
 
-    def may_commit(
+    def validate_commit(
         self, member_id: str, instance_id: str | None, generation: int, now_ms: int, *, in_transaction: bool = False
     ) -> ErrorCode:
         """Check that this member may commit offsets. A non-transactional commit also counts as a heartbeat."""
@@ -179,7 +179,7 @@ class Group:
         session, and an abandoned JoinGroup still counts as having joined."""
         for member in self.members.values():
             if member.join is ticket:
-                member.join, member.gone = None, True
+                member.join, member.disconnected = None, True
                 self._renew_session(member, now_ms)
             if member.sync is ticket:
                 member.sync = None
@@ -208,13 +208,13 @@ class Group:
 
     # storage
 
-    def start_over(self, now_ms: int) -> list[Action]:
+    def force_rebalance(self, now_ms: int) -> list[Action]:
         """Start a rebalance if the group is stable, for example because its state could not be persisted."""
         if self.state is State.STABLE:
             self._rebalance(now_ms)
         return self._take_actions()
 
-    def die(self, error: ErrorCode = ErrorCode.COORDINATOR_NOT_AVAILABLE) -> list[Action]:
+    def mark_dead(self, error: ErrorCode = ErrorCode.COORDINATOR_NOT_AVAILABLE) -> list[Action]:
         """Mark the group Dead and fail waiting requests with *error*. The default triggers a coordinator lookup."""
         self._transition_to(State.DEAD)
         for member in self.members.values():
@@ -229,7 +229,7 @@ class Group:
     # memory
 
     @property
-    def idle(self) -> bool:
+    def is_idle(self) -> bool:
         """Whether the group has neither members nor pending member ids."""
         return self.state is State.EMPTY and not self._pending
 
@@ -239,23 +239,23 @@ class Group:
         members = sum(_member_bytes(member, member.id) + len(member.assignment) for member in self.members.values())
         return _GROUP_BYTES + len(self.id) + pending + members
 
-    def growth_bytes(self, request: Join) -> int:
+    def growth_bytes(self, request: JoinRequest) -> int:
         """Return the change in memory usage if *request* is accepted. It may be negative."""
         if not request.member_id and request.instance_id is None and request.id_required:
-            return _PENDING_BYTES + len(request.fresh_id)
+            return _PENDING_BYTES + len(request.new_id)
         known = self._find_member(request)
         before = 0 if known is None else _member_bytes(known, known.id)
-        return _member_bytes(request, request.member_id or request.fresh_id) - before
+        return _member_bytes(request, request.member_id or request.new_id) - before
 
-    def stored_bytes(self, request: Join) -> int:
+    def record_bytes(self, request: JoinRequest) -> int:
         """Return the size of the group's record, without assignments, if *request* is accepted."""
         known = self._find_member(request)
         others = sum(_member_record_bytes(member, member.id) for member in self.members.values() if member is not known)
-        return others + _member_record_bytes(request, request.member_id or request.fresh_id)
+        return others + _member_record_bytes(request, request.member_id or request.new_id)
 
     # joining
 
-    def _join(self, request: Join, now_ms: int) -> ErrorCode | None:
+    def _join(self, request: JoinRequest, now_ms: int) -> ErrorCode | None:
         if self.state is State.DEAD:
             return ErrorCode.COORDINATOR_NOT_AVAILABLE
         if not self._has_capacity_for(request, self._limits.max_size):
@@ -268,17 +268,17 @@ class Group:
         if request.instance_id is not None:
             old_id = self._static_members.get(request.instance_id)
             if old_id is None:
-                self._add(request, request.fresh_id, now_ms)
+                self._add(request, request.new_id, now_ms)
             else:
                 self._replace_static(request, old_id, now_ms)
         elif request.id_required:
-            self._pending[request.fresh_id] = self._wake_by(now_ms + request.session_timeout_ms)
-            self._reply(request.ticket, JoinAnswer(error=ErrorCode.MEMBER_ID_REQUIRED, member_id=request.fresh_id))
+            self._pending[request.new_id] = self._wake_by(now_ms + request.session_timeout_ms)
+            self._reply(request.ticket, JoinResult(error=ErrorCode.MEMBER_ID_REQUIRED, member_id=request.new_id))
         else:
-            self._add(request, request.fresh_id, now_ms)
+            self._add(request, request.new_id, now_ms)
         return None
 
-    def _join_known(self, request: Join, now_ms: int) -> ErrorCode | None:
+    def _join_known(self, request: JoinRequest, now_ms: int) -> ErrorCode | None:
         if self._pending.pop(request.member_id, None) is not None and request.instance_id is None:
             self._add(request, request.member_id, now_ms)
             return None
@@ -296,15 +296,15 @@ class Group:
         self._rebalance(now_ms)
         return None
 
-    def _reject_full(self, request: Join, now_ms: int) -> None:
+    def _reject_full(self, request: JoinRequest, now_ms: int) -> None:
         """Reject a join to a full group. As in Kafka, a rejoining member is removed and no member id is returned."""
         self._pending.pop(request.member_id, None)
         if request.member_id in self.members:
             self._remove(request.member_id)
-        self._reply(request.ticket, JoinAnswer(error=ErrorCode.GROUP_MAX_SIZE_REACHED))
+        self._reply(request.ticket, JoinResult(error=ErrorCode.GROUP_MAX_SIZE_REACHED))
         self._try_complete_join(now_ms)
 
-    def _add(self, request: Join, member_id: str, now_ms: int) -> None:
+    def _add(self, request: JoinRequest, member_id: str, now_ms: int) -> None:
         if not self.members:
             self.protocol_type = request.protocol_type
         member = Member(
@@ -321,13 +321,13 @@ class Group:
         self._index_member(member)
         self.leader = self.leader or member_id
         if self._initial_delay is not None:
-            self._initial_delay.someone_came = True
+            self._initial_delay.member_added = True
         self._rebalance(now_ms)
 
-    def _update(self, member: Member, request: Join, now_ms: int) -> None:
+    def _update(self, member: Member, request: JoinRequest, now_ms: int) -> None:
         if member.join is not None:
-            self._reply(member.join, JoinAnswer(error=ErrorCode.REBALANCE_IN_PROGRESS, member_id=member.id))
-        member.join, member.gone = request.ticket, False
+            self._reply(member.join, JoinResult(error=ErrorCode.REBALANCE_IN_PROGRESS, member_id=member.id))
+        member.join, member.disconnected = request.ticket, False
         self._votes.remove(member)
         member.protocols = request.protocols
         self._votes.add(member)
@@ -336,14 +336,14 @@ class Group:
         member.rebalance_timeout_ms = request.rebalance_timeout_ms
         self._renew_session(member, now_ms)
 
-    def _replace_static(self, request: Join, old_id: str, now_ms: int) -> None:
+    def _replace_static(self, request: JoinRequest, old_id: str, now_ms: int) -> None:
         """Give a restarted static member a new member id, and fence any client that still uses the old one.
 
         A stable group does not rebalance unless the selected protocol changes.
         """
         member = self._unindex_member(old_id)
         self._fail_requests(member, ErrorCode.FENCED_INSTANCE_ID)
-        member.id = request.fresh_id
+        member.id = request.new_id
         self._index_member(member)
         old_leader = self.leader
         if self.leader == old_id:
@@ -352,12 +352,12 @@ class Group:
             self._unsynced.remove(old_id)
             self._unsynced.add(member.id)
         self._update(member, request, now_ms)
-        if self.state is not State.STABLE or vote(self._votes.lists) != self.protocol:
+        if self.state is not State.STABLE or select_protocol(self._votes.lists) != self.protocol:
             self._rebalance(now_ms)
             return
         member.join = None
-        self._actions.append(Persist(self.stored()))
-        if request.knows_skip:
+        self._actions.append(Persist(self.to_record()))
+        if request.supports_skip:
             self._reply(request.ticket, self._join_response(member, skip_assignment=self.leader == member.id))
         else:
             # An older client cannot skip the assignment, so name the old leader to make it act as a follower.
@@ -365,7 +365,7 @@ class Group:
 
     # syncing
 
-    def _sync(self, request: Sync, now_ms: int) -> ErrorCode | None:
+    def _sync(self, request: SyncRequest, now_ms: int) -> ErrorCode | None:
         error = self._validate_member(request.member_id, request.instance_id)
         if error is not None:
             return error
@@ -384,17 +384,17 @@ class Group:
             self._reply(request.ticket, self._sync_response(member))
             return None
         if member.sync is not None:
-            self._reply(member.sync, SyncAnswer(error=ErrorCode.REBALANCE_IN_PROGRESS))
+            self._reply(member.sync, SyncResult(error=ErrorCode.REBALANCE_IN_PROGRESS))
         member.sync = request.ticket
         if member.id == self.leader:
             self._assign(request, now_ms)
         return None
 
-    def _assign(self, request: Sync, now_ms: int) -> None:
+    def _assign(self, request: SyncRequest, now_ms: int) -> None:
         self._transition_to(State.STABLE)
         for member in self.members.values():
             member.assignment = request.assignments.get(member.id, b"")
-        self._actions.append(Persist(self.stored()))
+        self._actions.append(Persist(self.to_record()))
         for member in self.members.values():
             if member.sync is not None:
                 self._reply(member.sync, self._sync_response(member))
@@ -411,7 +411,7 @@ class Group:
                 if self.state is State.COMPLETING:
                     member.assignment = b""  # in other states it is kept for DescribeGroups
                 if member.sync is not None:
-                    self._reply(member.sync, SyncAnswer(error=ErrorCode.REBALANCE_IN_PROGRESS))
+                    self._reply(member.sync, SyncResult(error=ErrorCode.REBALANCE_IN_PROGRESS))
                     member.sync = None
                     self._renew_session(member, now_ms)
             self._unsynced.clear()
@@ -420,7 +420,7 @@ class Group:
             wait_ms = self._rebalance_timeout_ms()
             if was_empty and self._limits.initial_delay_ms > 0:
                 step_ms = min(self._limits.initial_delay_ms, wait_ms)
-                self._initial_delay = Gathering(step_ms, wait_ms - step_ms)
+                self._initial_delay = InitialDelay(step_ms, wait_ms - step_ms)
                 wait_ms = step_ms
             self._join_deadline = self._wake_by(now_ms + wait_ms)
             if was_empty and self._initial_delay is None:
@@ -434,14 +434,14 @@ class Group:
             return
         if self._initial_delay is not None and self.members:
             return
-        if all(member.join is not None or member.gone for member in self.members.values()):
+        if all(member.join is not None or member.disconnected for member in self.members.values()):
             self._complete_join(now_ms)
 
     def _on_join_timeout(self, now_ms: int) -> None:
         delay = self._initial_delay
-        if delay is not None and delay.someone_came and delay.remaining_ms > 0:
+        if delay is not None and delay.member_added and delay.remaining_ms > 0:
             step_ms = min(delay.step_ms, delay.remaining_ms)
-            self._initial_delay = Gathering(delay.step_ms, delay.remaining_ms - step_ms)
+            self._initial_delay = InitialDelay(delay.step_ms, delay.remaining_ms - step_ms)
             self._join_deadline = self._wake_by(now_ms + step_ms)
             return
         self._complete_join(now_ms)
@@ -450,9 +450,9 @@ class Group:
         """Start a generation with the members that joined and all static members, which may be restarting."""
         self._initial_delay = None
         for member in list(self.members.values()):
-            if member.join is None and member.instance_id is None and not member.gone:
+            if member.join is None and member.instance_id is None and not member.disconnected:
                 self._remove(member.id)
-            member.gone = False
+            member.disconnected = False
         joined = [member for member in self.members.values() if member.join is not None]
         if self.members and not joined:
             # Only static members remain and none has rejoined. Wait until they do or their sessions expire.
@@ -463,11 +463,11 @@ class Group:
         if not self.members:
             self.protocol = self.leader = None
             self._transition_to(State.EMPTY)
-            self._actions.append(Persist(self.stored()))
+            self._actions.append(Persist(self.to_record()))
             return
         if self.leader is None or self.members[self.leader].join is None:
             self.leader = joined[0].id
-        self.protocol = vote(self._votes.lists)
+        self.protocol = select_protocol(self._votes.lists)
         self._transition_to(State.COMPLETING)
         self._unsynced = set(self.members)
         self._sync_deadline = self._wake_by(now_ms + self._rebalance_timeout_ms())
@@ -488,12 +488,12 @@ class Group:
 
     def _fail_requests(self, member: Member, error: ErrorCode) -> None:
         if member.join is not None:
-            self._reply(member.join, JoinAnswer(error=error, member_id=member.id))
+            self._reply(member.join, JoinResult(error=error, member_id=member.id))
         if member.sync is not None:
-            self._reply(member.sync, SyncAnswer(error=error))
+            self._reply(member.sync, SyncResult(error=error))
         member.join = member.sync = None
 
-    def _reply(self, ticket: Ticket | None, answer: JoinAnswer | SyncAnswer) -> None:
+    def _reply(self, ticket: Ticket | None, answer: JoinResult | SyncResult) -> None:
         if ticket is not None:
             self._actions.append(Reply(ticket, answer))
 
@@ -503,7 +503,7 @@ class Group:
 
     # members and deadlines
 
-    def _find_member(self, request: Join) -> Member | None:
+    def _find_member(self, request: JoinRequest) -> Member | None:
         member_id = request.member_id or self._static_members.get(request.instance_id or "", "")
         return self.members.get(member_id)
 
@@ -528,21 +528,21 @@ class Group:
             return None if current == member_id else ErrorCode.FENCED_INSTANCE_ID
         return None if member_id in self.members else ErrorCode.UNKNOWN_MEMBER_ID
 
-    def _has_capacity_for(self, request: Join, max_size: int) -> bool:
+    def _has_capacity_for(self, request: JoinRequest, max_size: int) -> bool:
         """Check the size limit. A rebalance counts only joined members, so a lowered limit rejects the last ones."""
         known = self._find_member(request)
         if self.state is State.PREPARING:
-            joined = sum(member.join is not None or member.gone for member in self.members.values())
+            joined = sum(member.join is not None or member.disconnected for member in self.members.values())
             return (known is not None and known.join is not None) or joined < max_size
         return known is not None or len(self.members) < max_size
 
-    def _supports_protocols(self, request: Join) -> bool:
+    def _supports_protocols(self, request: JoinRequest) -> bool:
         if not self.members:
             return bool(request.protocol_type and request.protocols)
         common = common_protocols(self._votes.lists)
         return request.protocol_type == self.protocol_type and any(name in common for name, _ in request.protocols)
 
-    def _join_response(self, member: Member, *, leader: str | None = None, skip_assignment: bool = False) -> JoinAnswer:
+    def _join_response(self, member: Member, *, leader: str | None = None, skip_assignment: bool = False) -> JoinResult:
         leader_id = leader if leader is not None else self.leader or ""
         members: tuple[JoinedMember, ...] = ()
         if leader_id == member.id:
@@ -550,7 +550,7 @@ class Group:
             members = tuple(
                 JoinedMember(other.id, other.instance_id, other.metadata(protocol)) for other in self.members.values()
             )
-        return JoinAnswer(
+        return JoinResult(
             generation=self.generation,
             protocol_type=self.protocol_type,
             protocol=self.protocol,
@@ -560,15 +560,15 @@ class Group:
             skip_assignment=skip_assignment,
         )
 
-    def _sync_response(self, member: Member) -> SyncAnswer:
-        return SyncAnswer(protocol_type=self.protocol_type, protocol=self.protocol, assignment=member.assignment)
+    def _sync_response(self, member: Member) -> SyncResult:
+        return SyncResult(protocol_type=self.protocol_type, protocol=self.protocol, assignment=member.assignment)
 
     def _rebalance_timeout_ms(self) -> int:
         return max((member.rebalance_timeout_ms for member in self.members.values()), default=0)
 
     def _is_dead(self, member: Member, now_ms: int) -> bool:
         """A new member that disconnects is dead at once: it got no response and may not even know its member id."""
-        return (member.gone and member.is_new) or (self._can_time_out(member) and member.deadline_ms <= now_ms)
+        return (member.disconnected and member.is_new) or (self._can_time_out(member) and member.deadline_ms <= now_ms)
 
     def _can_time_out(self, member: Member) -> bool:
         """A member that waits for a response cannot time out, except during its first join."""
@@ -592,21 +592,21 @@ class Group:
         self.wake_ms = min(times, default=None)
 
     def _transition_to(self, state: State) -> None:
-        assert state in NEXT[self.state], f"group {self.id}: invalid transition {self.state} -> {state}"
+        assert state in VALID_TRANSITIONS[self.state], f"group {self.id}: invalid transition {self.state} -> {state}"
         self.state = state
 
 
-def _member_bytes(member: Member | Join, member_id: str) -> int:
+def _member_bytes(member: Member | JoinRequest, member_id: str) -> int:
     """Estimate the memory of a member, excluding its assignment."""
     protocol_bytes = sum(_PROTOCOL_BYTES + len(name) + len(metadata) for name, metadata in member.protocols)
     return _MEMBER_BYTES + _identifier_bytes(member, member_id) + protocol_bytes
 
 
-def _member_record_bytes(member: Member | Join, member_id: str) -> int:
+def _member_record_bytes(member: Member | JoinRequest, member_id: str) -> int:
     """Return a member's size in the group record with its largest protocol, excluding its assignment."""
     metadata_bytes = max((len(metadata) for _, metadata in member.protocols), default=0)
     return _STORED_MEMBER_BYTES + _identifier_bytes(member, member_id) + metadata_bytes
 
 
-def _identifier_bytes(member: Member | Join, member_id: str) -> int:
+def _identifier_bytes(member: Member | JoinRequest, member_id: str) -> int:
     return len(member_id) + len(member.instance_id or "") + len(member.client_id) + len(member.client_host)

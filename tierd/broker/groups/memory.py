@@ -3,19 +3,19 @@
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final, Protocol
 
-from tierd.broker.groups.codec import Commit
-from tierd.broker.groups.errors import NoRoom
+from tierd.broker.groups.codec import OffsetCommit
+from tierd.broker.groups.errors import GroupMemoryFull
 from tierd.broker.groups.model import GroupLimits
 
 _COMMIT_BYTES: Final = 400
 _MIN_RECORD_BYTES: Final = 41
 """Minimum size of an offset commit record, excluding the group id."""
 
-Commits = Mapping[tuple[str, int], Commit]
+Commits = Mapping[tuple[str, int], OffsetCommit]
 """Committed offsets by (topic, partition)."""
 
 
-class Counted(Protocol):
+class MeasuredGroup(Protocol):
     """A group of either protocol."""
 
     counted_bytes: int
@@ -33,13 +33,13 @@ class GroupMemory:
         self._limits = limits
         self._reclaim = reclaim
 
-    def take(self, growth_bytes: int, group_id: str) -> None:
+    def reserve(self, growth_bytes: int, group_id: str) -> None:
         """Charge *growth_bytes* for *group_id*. Raise GroupMemoryFull, charging nothing, if that exceeds the limit."""
         max_bytes = self._limits.memory_bytes
         if growth_bytes > 0 and self.held_bytes + growth_bytes > max_bytes:
             self._reclaim(group_id)
             if self.held_bytes + growth_bytes > max_bytes:
-                raise NoRoom(
+                raise GroupMemoryFull(
                     f"groups use {self.held_bytes} bytes and tierd.groups.memory.bytes is {max_bytes}; delete "
                     "unused groups or raise the limit"
                 )
@@ -47,10 +47,10 @@ class GroupMemory:
 
     def check(self, more_bytes: int, group_id: str) -> None:
         """Raise GroupMemoryFull if *more_bytes* would exceed the limit. Nothing is charged."""
-        self.take(more_bytes, group_id)
+        self.reserve(more_bytes, group_id)
         self.held_bytes -= more_bytes
 
-    def recount(self, group: Counted) -> None:
+    def recount(self, group: MeasuredGroup) -> None:
         """Replace the group's charge with its current estimate, for example after members have left."""
         now_bytes = group.held_bytes()
         self.held_bytes += now_bytes - group.counted_bytes
@@ -68,12 +68,12 @@ def offsets_growth_bytes(group_id: str, known: Commits | None, new: Commits) -> 
     return more + (offsets_bytes(group_id) if known is None else 0)
 
 
-def least_bytes(group_id: str, count: int) -> int:
+def min_records_bytes(group_id: str, count: int) -> int:
     """Return the minimum encoded size of *count* offset commit records."""
     return count * (_MIN_RECORD_BYTES + len(group_id))
 
 
-def commit_bytes(topic: str, commit: Commit) -> int:
+def commit_bytes(topic: str, commit: OffsetCommit) -> int:
     return _COMMIT_BYTES + len(topic) + len(commit.metadata)
 
 

@@ -29,7 +29,7 @@ class State(Enum):
     """The group has been removed. This state is final."""
 
 
-NEXT: Final[Mapping[State, frozenset[State]]] = {
+VALID_TRANSITIONS: Final[Mapping[State, frozenset[State]]] = {
     State.EMPTY: frozenset({State.PREPARING, State.DEAD}),
     State.PREPARING: frozenset({State.COMPLETING, State.EMPTY, State.DEAD}),
     State.COMPLETING: frozenset({State.STABLE, State.PREPARING, State.DEAD}),
@@ -57,7 +57,7 @@ class Member:
     """When the member's session expires."""
     is_new: bool = True
     """Its first join has not been answered."""
-    gone: bool = False
+    disconnected: bool = False
     """The member joined but disconnected before the response."""
     join: Ticket | None = None
     sync: Ticket | None = None
@@ -68,13 +68,13 @@ class Member:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Join:
+class JoinRequest:
     """A JoinGroup request."""
 
     ticket: Ticket
     member_id: str
     """Empty if the client is not a member yet."""
-    fresh_id: str
+    new_id: str
     """The member id to assign if the client needs one."""
     instance_id: str | None
     client_id: str
@@ -85,12 +85,12 @@ class Join:
     protocols: Protocols
     id_required: bool = True
     """From version 4, a new member first receives its id and then joins again with it."""
-    knows_skip: bool = True
+    supports_skip: bool = True
     """From version 9, the response can tell the leader to keep the current assignment."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Sync:
+class SyncRequest:
     """A SyncGroup request."""
 
     ticket: Ticket
@@ -117,7 +117,7 @@ class JoinedMember:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class JoinAnswer:
+class JoinResult:
     error: ErrorCode = ErrorCode.NONE
     generation: int | None = None
     protocol_type: str | None = None
@@ -130,7 +130,7 @@ class JoinAnswer:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SyncAnswer:
+class SyncResult:
     error: ErrorCode = ErrorCode.NONE
     protocol_type: str | None = None
     protocol: str | None = None
@@ -142,11 +142,11 @@ class Reply:
     """Action: respond to the request identified by *ticket*."""
 
     ticket: Ticket
-    answer: JoinAnswer | SyncAnswer
+    result: JoinResult | SyncResult
 
 
 @dataclass(frozen=True, slots=True)
-class StoredMember:
+class MemberRecord:
     """A member as it is written to `__consumer_offsets`."""
 
     id: str
@@ -160,14 +160,14 @@ class StoredMember:
 
 
 @dataclass(frozen=True, slots=True)
-class StoredGroup:
+class GroupRecord:
     """A group as it is written to `__consumer_offsets`."""
 
     protocol_type: str
     generation: int
     protocol: str | None
     leader: str | None
-    members: tuple[StoredMember, ...] = ()
+    members: tuple[MemberRecord, ...] = ()
     changed_ms: int | None = None
     """Wall-clock time of the change. Set only on records read from the log."""
 
@@ -176,7 +176,7 @@ class StoredGroup:
 class Persist:
     """Action: write the group's record before carrying out any later action in the list."""
 
-    group: StoredGroup
+    group: GroupRecord
 
 
 Action = Reply | Persist
@@ -206,9 +206,9 @@ class GroupLimits:
 
 
 @dataclass(slots=True)
-class Gathering:
+class InitialDelay:
     """The delay of an empty group's first rebalance, which is extended in steps while new members keep arriving."""
 
     step_ms: int
     remaining_ms: int
-    someone_came: bool = field(default=False)
+    member_added: bool = field(default=False)

@@ -6,13 +6,13 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from tierd.base.ids import NO_ID
-from tierd.broker.groups.codec import Commit, CommitKey
-from tierd.broker.groups.consumer.model import Place
-from tierd.broker.groups.coordinator import Coordinator
-from tierd.broker.groups.errors import GroupTooLarge, NoRoom, NotReady
-from tierd.broker.groups.ports import Fields, Topics
+from tierd.broker.groups.codec import CommitKey, OffsetCommit
+from tierd.broker.groups.consumer.model import TopicIdPartition
+from tierd.broker.groups.coordinator import GroupCoordinator
+from tierd.broker.groups.errors import CoordinatorNotAvailable, GroupMemoryFull, GroupRecordTooLarge
+from tierd.broker.groups.ports import Fields, TopicLookup
 from tierd.broker.groups.shard import Shard
-from tierd.broker.turns import in_turns
+from tierd.broker.turns import iter_yielding
 from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader
 
@@ -38,40 +38,40 @@ _GROUP_ERROR_VERSION: Final = 2
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class ValidatedOffsets:
     """The offsets of a commit request after validation."""
 
     errors: Errors
-    good: dict[tuple[str, int], Commit]
+    valid: dict[tuple[str, int], OffsetCommit]
     """The offsets of the partitions that have no error."""
 
 
 class OffsetHandlers:
     """Commits and fetches offsets for groups of both protocols."""
 
-    def __init__(self, coordinator: Coordinator, topics: Topics) -> None:
+    def __init__(self, coordinator: GroupCoordinator, topics: TopicLookup) -> None:
         self._coordinator = coordinator
         self._topics = topics
 
     async def commit(self, header: RequestHeader, request: Any) -> Fields:
         """Commit offsets. If the group rejects the member, every partition gets that error."""
-        validated = await self.wanted(request)
+        validated = await self.validate(request)
         shard = None
         try:
             shard = await self._coordinator.shard(request.group_id)
             error = self._check_member(shard, request, header.version)
-        except NotReady:
+        except CoordinatorNotAvailable:
             error = ErrorCode.COORDINATOR_NOT_AVAILABLE
         # Do not await between the membership check and the append, or the check could become stale.
-        self.look_again(validated)
+        self.recheck_topics(validated)
         errors = validated.errors if not error else dict.fromkeys(validated.errors, error)
-        accepted = {} if error else validated.good
+        accepted = {} if error else validated.valid
         if accepted and shard is not None:
             try:
                 self._coordinator.commit(shard, request.group_id, accepted)
-            except (NotReady, NoRoom, GroupTooLarge) as failure:
-                errors |= dict.fromkeys(accepted, not_kept(failure, request.group_id))
-        return {"topics": [await committed(topic, errors) for topic in request.topics]}
+            except (CoordinatorNotAvailable, GroupMemoryFull, GroupRecordTooLarge) as failure:
+                errors |= dict.fromkeys(accepted, commit_error_code(failure, request.group_id))
+        return {"topics": [await topic_result(topic, errors) for topic in request.topics]}
 
     def _check_member(self, shard: Shard, request: Any, version: int) -> ErrorCode:
         group = shard.groups.get(request.group_id)
@@ -79,16 +79,16 @@ class OffsetHandlers:
         if group is None:
             consumers = shard.consumers.get(request.group_id)
             if consumers is not None:
-                return consumers.may_commit(request.member_id, generation, version, self._partition_ids(request))
+                return consumers.validate_commit(request.member_id, generation, version, self._partition_ids(request))
             has_not_found = version >= _NOT_FOUND_VERSION
             no_group = ErrorCode.GROUP_ID_NOT_FOUND if has_not_found else ErrorCode.ILLEGAL_GENERATION
-            return shard.may_commit_alone(request.group_id, generation, no_group)
+            return shard.validate_simple_commit(request.group_id, generation, no_group)
         instance_id = getattr(request, "group_instance_id", None)
-        error = group.may_commit(request.member_id, instance_id, generation, self._coordinator.now_ms())
-        self._coordinator.arm(shard, group)
+        error = group.validate_commit(request.member_id, instance_id, generation, self._coordinator.now_ms())
+        self._coordinator.schedule(shard, group)
         return error
 
-    def _partition_ids(self, request: Any) -> Iterator[Place]:
+    def _partition_ids(self, request: Any) -> Iterator[TopicIdPartition]:
         """Yield the request's partitions by topic id. Unknown ones are skipped because they get their own errors."""
         for topic in request.topics:
             for part in topic.partitions:
@@ -96,26 +96,26 @@ class OffsetHandlers:
                 if topic_id is not None:
                     yield topic_id, part.partition_index
 
-    async def wanted(self, request: Any) -> Wanted:
+    async def validate(self, request: Any) -> ValidatedOffsets:
         """Validate each partition of an OffsetCommit or TxnOffsetCommit request. Group membership is not checked."""
-        validated = Wanted({}, {})
+        validated = ValidatedOffsets({}, {})
         now_ms = self._coordinator.wall_ms()
         retention = getattr(request, "retention_time", None)
         retention_ms = -1 if retention is None else round(retention.total_seconds() * 1000)
         expire_ms = None if retention_ms < 0 else now_ms + retention_ms
         for topic in request.topics:
-            async for part in in_turns(topic.partitions, _YIELD_EVERY):
+            async for part in iter_yielding(topic.partitions, _YIELD_EVERY):
                 tp = topic.name, part.partition_index
                 error = validated.errors[tp] = self._check(topic.name, part)
                 if error is ErrorCode.NONE:
-                    validated.good[tp] = self._commit_of(topic.name, part, now_ms, expire_ms)
+                    validated.valid[tp] = self._commit_of(topic.name, part, now_ms, expire_ms)
                 else:
-                    validated.good.pop(tp, None)
+                    validated.valid.pop(tp, None)
         return validated
 
-    def _commit_of(self, topic: str, part: Any, now_ms: int, expire_ms: int | None) -> Commit:
+    def _commit_of(self, topic: str, part: Any, now_ms: int, expire_ms: int | None) -> OffsetCommit:
         epoch = getattr(part, "committed_leader_epoch", -1)
-        return Commit(
+        return OffsetCommit(
             offset=part.committed_offset,
             leader_epoch=None if epoch < 0 else epoch,
             metadata=part.committed_metadata or "",
@@ -124,13 +124,13 @@ class OffsetHandlers:
             expire_ms=expire_ms,
         )
 
-    def look_again(self, validated: Wanted) -> None:
+    def recheck_topics(self, validated: ValidatedOffsets) -> None:
         """Fail the partitions of topics that were deleted or re-created since validation."""
-        sample_by_topic = {tp[0]: tp for tp in validated.good}
+        sample_by_topic = {tp[0]: tp for tp in validated.valid}
         for topic, tp in sample_by_topic.items():
-            if self._topics.topic_id(*tp) != validated.good[tp].topic_id:
-                for deleted in [tp for tp in validated.good if tp[0] == topic]:
-                    del validated.good[deleted]
+            if self._topics.topic_id(*tp) != validated.valid[tp].topic_id:
+                for deleted in [tp for tp in validated.valid if tp[0] == topic]:
+                    del validated.valid[deleted]
                     validated.errors[deleted] = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
 
     def _check(self, topic: str, part: Any) -> ErrorCode:
@@ -144,7 +144,7 @@ class OffsetHandlers:
         """Fetch the offsets of one group or, from version 8, several. A null topic list selects all offsets."""
         stable = getattr(request, "require_stable", False)
         if header.version >= 8:
-            groups = in_turns(request.groups, _YIELD_EVERY)
+            groups = iter_yielding(request.groups, _YIELD_EVERY)
             return {"groups": [await self._fetch_group(group, stable=stable) async for group in groups]}
         fields = await self._fetch_group(request, stable=stable)
         del fields["group_id"]
@@ -160,8 +160,8 @@ class OffsetHandlers:
             shard = await self._coordinator.shard(group_id)
             if group_id in shard.consumers:
                 identity = getattr(request, "member_id", None), getattr(request, "member_epoch", -1)
-                error = shard.consumers[group_id].may_fetch(*identity)
-        except NotReady:
+                error = shard.consumers[group_id].validate_fetch(*identity)
+        except CoordinatorNotAvailable:
             error = ErrorCode.COORDINATOR_NOT_AVAILABLE
         if error is not ErrorCode.NONE:
             return _group_row(group_id, {}, error)
@@ -177,13 +177,13 @@ class OffsetHandlers:
                 _empty_row(index, ErrorCode.UNSTABLE_OFFSET_COMMIT)
                 if stable and CommitKey(group_id, name, index) in shard.pending
                 else self._offset_row(name, index, known.get((name, index)))
-                async for index in in_turns(indexes, _YIELD_EVERY)
+                async for index in iter_yielding(indexes, _YIELD_EVERY)
             ]
             for name, indexes in requested.items()
         }
         return _group_row(group_id, rows, ErrorCode.NONE)
 
-    def _offset_row(self, topic: str, index: int, commit: Commit | None) -> Fields:
+    def _offset_row(self, topic: str, index: int, commit: OffsetCommit | None) -> Fields:
         if commit is None or self._is_stale(topic, index, commit):
             return _empty_row(index, ErrorCode.NONE)
         return {
@@ -194,23 +194,25 @@ class OffsetHandlers:
             "error_code": ErrorCode.NONE,
         }
 
-    def _is_stale(self, topic: str, index: int, commit: Commit) -> bool:
+    def _is_stale(self, topic: str, index: int, commit: OffsetCommit) -> bool:
         """Return whether *commit* belongs to a deleted topic of the same name. A re-created topic has no offsets."""
         current = self._topics.topic_id(topic, index)
         return not {None, NO_ID} & {current, commit.topic_id} and current != commit.topic_id
 
 
-def not_kept(error: NotReady | NoRoom | GroupTooLarge, group_id: str) -> ErrorCode:
+def commit_error_code(
+    error: CoordinatorNotAvailable | GroupMemoryFull | GroupRecordTooLarge, group_id: str
+) -> ErrorCode:
     """Return the error code for offsets that could not be written, and log it if a limit was exceeded."""
-    if isinstance(error, NotReady):
+    if isinstance(error, CoordinatorNotAvailable):
         return ErrorCode.COORDINATOR_NOT_AVAILABLE
     log.warning("offset commit rejected", extra={"group": group_id, "why": str(error)})
-    return ErrorCode.POLICY_VIOLATION if isinstance(error, NoRoom) else ErrorCode.UNKNOWN_SERVER_ERROR
+    return ErrorCode.POLICY_VIOLATION if isinstance(error, GroupMemoryFull) else ErrorCode.UNKNOWN_SERVER_ERROR
 
 
-async def committed(topic: Any, errors: Mapping[tuple[str, int], ErrorCode]) -> Fields:
+async def topic_result(topic: Any, errors: Mapping[tuple[str, int], ErrorCode]) -> Fields:
     rows: list[Fields] = []
-    async for part in in_turns(topic.partitions, _YIELD_EVERY):
+    async for part in iter_yielding(topic.partitions, _YIELD_EVERY):
         index = part.partition_index
         rows.append({"partition_index": index, "error_code": errors[topic.name, index]})
     return {"name": topic.name, "partitions": rows}

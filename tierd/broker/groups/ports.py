@@ -13,20 +13,20 @@ Fields = dict[str, object]
 Handler = Callable[[RequestHeader, Any], Awaitable[Mapping[str, object]]]
 
 
-class Layout(NamedTuple):
+class TopicLayout(NamedTuple):
     """A topic's current id and partition count."""
 
     topic_id: Uuid
     partitions: int
 
 
-class Topics(Protocol):
+class TopicLookup(Protocol):
     """Read-only access to the broker's topic metadata."""
 
     def topic_id(self, topic: str, partition: int) -> Uuid | None:
         """Return the topic's id: NO_ID if it is read-only for lack of an id, None if the partition does not exist."""
 
-    def layout(self, topic: str) -> Layout | None:
+    def layout(self, topic: str) -> TopicLayout | None:
         """Return the topic's id and partition count, or None if it does not exist."""
 
     def names(self) -> Collection[str]:
@@ -36,7 +36,7 @@ class Topics(Protocol):
         """Return the name of the topic with this id, or None if there is none."""
 
 
-class Nodes(Protocol):
+class CoordinatorLocator(Protocol):
     """Finds the coordinator of a group (key type 0) or a transactional id (key type 1)."""
 
     def coordinator(self, key_type: int, key: str, listener: str) -> tuple[int, str, int] | None:

@@ -4,11 +4,11 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from tierd.base.errors import CorruptFile
-from tierd.broker.damage import DamagedRecords, sound_records
-from tierd.broker.groups.codec import Commit, CommitKey, decode_commit, decode_group, decode_key, group_of
+from tierd.broker.damage import CorruptRecords, iter_checked_records
+from tierd.broker.groups.codec import CommitKey, OffsetCommit, decode_commit, decode_group, decode_key, group_of
 from tierd.broker.groups.consumer.records import ConsumerReplay
-from tierd.broker.groups.model import StoredGroup
-from tierd.broker.groups.pending import PendingOffsets, holds
+from tierd.broker.groups.model import GroupRecord
+from tierd.broker.groups.pending import PendingOffsets, supersedes
 from tierd.storage.batch import BatchHeader, ControlType, parse_control
 from tierd.storage.records import Record
 
@@ -18,14 +18,14 @@ class GroupReplay:
     """Call `feed` with complete batches in log order. The fields then hold the partition's current state."""
 
     where: str
-    groups: dict[str, StoredGroup] = field(default_factory=dict)
-    commits: dict[CommitKey, Commit] = field(default_factory=dict)
+    groups: dict[str, GroupRecord] = field(default_factory=dict)
+    commits: dict[CommitKey, OffsetCommit] = field(default_factory=dict)
     consumers: ConsumerReplay = field(default_factory=ConsumerReplay)
     pending: PendingOffsets = field(default_factory=PendingOffsets)
     _damaged: dict[bytes, tuple[str | None, str]] = field(default_factory=dict)
     """The group id and the error for each key whose latest record cannot be decoded."""
 
-    def without_damaged(self) -> dict[str, str]:
+    def drop_damaged(self) -> dict[str, str]:
         """Remove the groups that have an undecodable record, and return the error of each by group id."""
         damaged = {group: problem for group, problem in self._damaged.values() if group is not None}
         for group in damaged:
@@ -36,7 +36,7 @@ class GroupReplay:
         return damaged
 
     @property
-    def wrong(self) -> Iterator[str]:
+    def errors(self) -> Iterator[str]:
         """One message for each record that could not be decoded."""
         for group, problem in self._damaged.values():
             effect = "the record is skipped" if group is None else f"only group {group!r} is unavailable"
@@ -44,7 +44,7 @@ class GroupReplay:
 
     def feed(self, chunk: bytes | memoryview) -> None:
         """Apply the batches in *chunk*. Raise an error if a batch or a transaction marker is corrupt."""
-        for header, record in sound_records(chunk, self.where):
+        for header, record in iter_checked_records(chunk, self.where):
             if header.control:
                 self._apply_marker(header, record)
             elif record.key is not None:
@@ -54,10 +54,10 @@ class GroupReplay:
         try:
             kind = parse_control(record)[0]
         except CorruptFile as error:
-            raise DamagedRecords(self.where, record.offset, error.reason) from error
+            raise CorruptRecords(self.where, record.offset, error.reason) from error
         offsets = self.pending.take(header.producer_id)
         if kind == ControlType.COMMIT:
-            winners = {key: commit for key, commit in offsets.items() if holds(self.commits.get(key), commit)}
+            winners = {key: commit for key, commit in offsets.items() if supersedes(self.commits.get(key), commit)}
             self.commits.update(winners)
 
     def _apply_record(self, header: BatchHeader, record: Record, raw_key: bytes) -> None:
@@ -70,7 +70,7 @@ class GroupReplay:
     def _decode(self, header: BatchHeader, record: Record, raw_key: bytes) -> None:
         key = decode_key(raw_key, self.where)
         if key is None:
-            self.consumers.take(raw_key, record.value, self.where)
+            self.consumers.apply(raw_key, record.value, self.where)
         if isinstance(key, CommitKey):
             self._apply_commit(header, record, key)
         elif key is not None:

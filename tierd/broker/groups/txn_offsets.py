@@ -3,14 +3,14 @@
 from typing import Any
 
 from tierd.base.ids import TopicPartition
-from tierd.broker.groups.coordinator import Coordinator
-from tierd.broker.groups.errors import GroupTooLarge, NoRoom, NotReady
-from tierd.broker.groups.offset_handlers import OffsetHandlers, Wanted, committed, not_kept
+from tierd.broker.groups.coordinator import GroupCoordinator
+from tierd.broker.groups.errors import CoordinatorNotAvailable, GroupMemoryFull, GroupRecordTooLarge
+from tierd.broker.groups.offset_handlers import OffsetHandlers, ValidatedOffsets, commit_error_code, topic_result
 from tierd.broker.groups.ports import OFFSETS_TOPIC, Fields
 from tierd.broker.groups.shard import Shard
 from tierd.broker.groups.txn_store import TransactionalOffsets
-from tierd.broker.transactions.codes import told
-from tierd.broker.transactions.ports import Question, Verifier
+from tierd.broker.transactions.codes import translate_error
+from tierd.broker.transactions.ports import TransactionVerifier, VerificationQuery
 from tierd.storage.errors import ProducerFenced
 from tierd.wire.api import ApiKey
 from tierd.wire.errors import ErrorCode
@@ -19,10 +19,10 @@ from tierd.wire.header import RequestHeader
 _IMPLICIT_ADD_VERSION = 5
 
 
-class TxnOffsets:
+class TxnOffsetCommitHandler:
     """The handler of the TxnOffsetCommit API."""
 
-    def __init__(self, coordinator: Coordinator, offsets: OffsetHandlers, verifier: Verifier) -> None:
+    def __init__(self, coordinator: GroupCoordinator, offsets: OffsetHandlers, verifier: TransactionVerifier) -> None:
         self._coordinator = coordinator
         self._offsets = offsets
         self._store = TransactionalOffsets(coordinator)
@@ -30,19 +30,19 @@ class TxnOffsets:
 
     async def __call__(self, header: RequestHeader, request: Any) -> Fields:
         """Commit offsets. An error from the group or the transaction applies to every valid partition."""
-        validated = await self._offsets.wanted(request)
+        validated = await self._offsets.validate(request)
         errors = validated.errors
-        if validated.good:
+        if validated.valid:
             commit_error = await self._commit(request, header.version, validated)
             errors = {tp: error or commit_error for tp, error in errors.items()}
-        return {"topics": [await committed(topic, errors) for topic in request.topics]}
+        return {"topics": [await topic_result(topic, errors) for topic in request.topics]}
 
-    async def _commit(self, request: Any, version: int, validated: Wanted) -> ErrorCode:
+    async def _commit(self, request: Any, version: int, validated: ValidatedOffsets) -> ErrorCode:
         if not request.group_id:
             return ErrorCode.INVALID_GROUP_ID
         try:
             shard = await self._coordinator.shard(request.group_id)
-        except NotReady:
+        except CoordinatorNotAvailable:
             return ErrorCode.COORDINATOR_NOT_AVAILABLE
         error = await self._verify(shard, request, version)
         # Do not await between the verification and the append, or the transaction could end in between.
@@ -50,23 +50,23 @@ class TxnOffsets:
             error = self._check_member(shard, request)
         if error is not ErrorCode.NONE:
             return error
-        self._offsets.look_again(validated)
+        self._offsets.recheck_topics(validated)
         producer = request.producer_id, request.producer_epoch
         try:
-            self._store.commit(shard, request.group_id, validated.good, producer)
+            self._store.commit(shard, request.group_id, validated.valid, producer)
         except ProducerFenced:
             return ErrorCode.INVALID_PRODUCER_EPOCH
-        except (NotReady, NoRoom, GroupTooLarge) as failure:
-            return not_kept(failure, request.group_id)
+        except (CoordinatorNotAvailable, GroupMemoryFull, GroupRecordTooLarge) as failure:
+            return commit_error_code(failure, request.group_id)
         return ErrorCode.NONE
 
     async def _verify(self, shard: Shard, request: Any, version: int) -> ErrorCode:
         tp = TopicPartition(OFFSETS_TOPIC, shard.index)
-        query = Question(request.transactional_id, request.producer_id, request.producer_epoch, (tp,))
+        query = VerificationQuery(request.transactional_id, request.producer_id, request.producer_epoch, (tp,))
         if self._verifier.covers(query):
             return ErrorCode.NONE
         errors = await self._verifier.verify(query, add=version >= _IMPLICIT_ADD_VERSION)
-        return told(errors.get(tp, ErrorCode.NONE), ApiKey.TXN_OFFSET_COMMIT, version)
+        return translate_error(errors.get(tp, ErrorCode.NONE), ApiKey.TXN_OFFSET_COMMIT, version)
 
     def _check_member(self, shard: Shard, request: Any) -> ErrorCode:
         """Check group membership. Before version 3 the request has no member id, so it is accepted, as in Kafka."""
@@ -75,8 +75,8 @@ class TxnOffsets:
         member_id, instance_id = getattr(request, "member_id", ""), getattr(request, "group_instance_id", None)
         consumers = shard.consumers.get(request.group_id)
         if consumers is not None:
-            return consumers.may_commit_in_transaction(member_id, generation)
+            return consumers.validate_txn_commit(member_id, generation)
         if group is None:
-            return shard.may_commit_alone(request.group_id, generation, ErrorCode.ILLEGAL_GENERATION)
+            return shard.validate_simple_commit(request.group_id, generation, ErrorCode.ILLEGAL_GENERATION)
         now_ms = self._coordinator.now_ms()
-        return group.may_commit(member_id, instance_id, generation, now_ms, in_transaction=True)
+        return group.validate_commit(member_id, instance_id, generation, now_ms, in_transaction=True)

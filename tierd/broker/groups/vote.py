@@ -9,7 +9,7 @@ Names = tuple[str, ...]
 """The protocol names that one member supports, in order of preference."""
 
 
-class Ballots:
+class ProtocolVotes:
     """Counts the members for each distinct preference list. Even large groups have few distinct lists."""
 
     def __init__(self) -> None:
@@ -32,7 +32,7 @@ def common_protocols(lists: Iterable[Names]) -> set[str]:
     return set.intersection(*sets) if sets else set()
 
 
-def vote(lists: Mapping[Names, int]) -> str | None:
+def select_protocol(lists: Mapping[Names, int]) -> str | None:
     """Return the protocol with the most votes, or None if none is common to all. The earlier list wins a tie."""
     common = common_protocols(lists)
     votes: Counter[str] = Counter()

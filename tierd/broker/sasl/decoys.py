@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from tierd.broker.sasl.scram import LEAST_ITERATIONS, SALT_BYTES, Credential, Mechanism, credential_of
+from tierd.broker.sasl.scram import MIN_ITERATIONS, SALT_BYTES, Credential, Mechanism, derive_credential
 
 _SALT_ALPHABET: Final = b"0123456789abcdefghijklmnopqrstuvwxyz"
 """The characters of the salts that Kafka's tools generate."""
@@ -22,7 +22,7 @@ class CredentialProfile:
     """The properties of a credential that a client can observe without knowing the password."""
 
     mechanism: Mechanism
-    iterations: int = LEAST_ITERATIONS
+    iterations: int = MIN_ITERATIONS
     salt_bytes: int = SALT_BYTES
     text: bool = False
     """Whether the salt consists of `_SALT_ALPHABET` characters only."""
@@ -32,7 +32,7 @@ class CredentialProfile:
         return cls(mechanism, credential.iterations, len(credential.salt), set(credential.salt) <= set(_SALT_ALPHABET))
 
 
-class Decoys:
+class DecoyCredentials:
     """Generates decoy credentials for one snapshot of the user table."""
 
     def __init__(self, credentials: Mapping[tuple[str, Mechanism], Credential], secret: bytes) -> None:
@@ -49,11 +49,11 @@ class Decoys:
         }
         self._first = sorted(set(first.values())) or [CredentialProfile(Mechanism.SCRAM_SHA_256)]
 
-    def of(self, mechanism: Mechanism, user: str) -> Credential:
+    def for_scram(self, mechanism: Mechanism, user: str) -> Credential:
         """Return the decoy for a SCRAM exchange."""
         return self._generate(self._choose(self._by_mechanism[mechanism], user), user)
 
-    def first(self, user: str) -> tuple[Mechanism, Credential]:
+    def for_plain(self, user: str) -> tuple[Mechanism, Credential]:
         """Return the decoy for PLAIN, which checks the password against the user's first mechanism."""
         profile = self._choose(self._first, user)
         return profile.mechanism, self._generate(profile, user)
@@ -67,4 +67,4 @@ class Decoys:
         salt = hashlib.shake_256(seed).digest(profile.salt_bytes)
         if profile.text:
             salt = bytes(_SALT_ALPHABET[byte % len(_SALT_ALPHABET)] for byte in salt)
-        return credential_of(profile.mechanism, os.urandom(32), salt, profile.iterations)
+        return derive_credential(profile.mechanism, os.urandom(32), salt, profile.iterations)

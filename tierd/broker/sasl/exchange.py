@@ -15,7 +15,7 @@ class AuthenticationFailed(TierdError):
         self.user = user
 
 
-class Exchange(Protocol):
+class SaslExchange(Protocol):
     """The server side of one authentication attempt."""
 
     @property

@@ -12,9 +12,9 @@ from typing import Any, Final
 
 from tierd.base.errors import TierdError
 from tierd.base.session import USER, Principal
-from tierd.broker.connection import Answer, CloseQuietly, Connection, Serve
-from tierd.broker.sasl.exchange import AuthenticationFailed, Exchange
-from tierd.broker.sasl.mechanisms import SaslSide
+from tierd.broker.connection import CloseQuietly, Connection, FrameHandler, HandlerResult
+from tierd.broker.sasl.exchange import AuthenticationFailed, SaslExchange
+from tierd.broker.sasl.mechanisms import SaslListenerConfig
 from tierd.broker.sending import Reply
 from tierd.wire.api import ApiKey, is_served
 from tierd.wire.control import decode_control, encode_control, make_response
@@ -23,7 +23,7 @@ from tierd.wire.header import RequestHeader, parse_request_header
 
 log = logging.getLogger(__name__)
 
-AGAIN_AFTER_MS: Final = 1_000
+MIN_REAUTH_INTERVAL_MS: Final = 1_000
 """Minimum interval between re-authentications, as in Kafka."""
 _VERSIONS, _HANDSHAKE, _AUTHENTICATE = map(int, (ApiKey.API_VERSIONS, ApiKey.SASL_HANDSHAKE, ApiKey.SASL_AUTHENTICATE))
 
@@ -36,23 +36,23 @@ class _State(Enum):
     AUTHENTICATED = auto()
 
 
-class SaslGate:
+class SaslAuthenticator:
     """Authenticates one connection. Event loop thread only."""
 
-    def __init__(self, serve: Serve, config: SaslSide, max_frame_bytes: int) -> None:
+    def __init__(self, serve: FrameHandler, config: SaslListenerConfig, max_frame_bytes: int) -> None:
         """*serve* and *max_frame_bytes* apply once the client is authenticated."""
         self._serve = serve
         self._config = config
         self._max_frame_bytes = max_frame_bytes
         self._state = _State.INITIAL
         self._mechanism = ""
-        self._exchange: Exchange | None = None
+        self._exchange: SaslExchange | None = None
         self._previous_principal: Principal | None = None  # set when re-authentication starts
         self._mechanism_changed = False  # re-authentication chose a different mechanism
         self._expires_ms: int | None = None  # monotonic
-        self._reauth_ms = -AGAIN_AFTER_MS
+        self._reauth_ms = -MIN_REAUTH_INTERVAL_MS
 
-    def __call__(self, frame: memoryview, connection: Connection) -> Answer:
+    def __call__(self, frame: memoryview, connection: Connection) -> HandlerResult:
         if self._state is _State.AUTHENTICATED:
             key = frame[0] << 8 | frame[1] if len(frame) > 1 else -1
             if key != _HANDSHAKE or not self._start_reauthentication(connection):
@@ -74,7 +74,7 @@ class SaslGate:
             return self._serve(frame, connection)  # the response lists the supported versions
         return self._reject_unexpected(header, connection)
 
-    def _reject_unexpected(self, header: RequestHeader, connection: Connection) -> Answer:
+    def _reject_unexpected(self, header: RequestHeader, connection: Connection) -> HandlerResult:
         """Fail an unexpected request. Kafka answers any request during the token phase; tierd only these two."""
         response = None
         if self._state is _State.TOKENS and not self._mechanism_changed and is_served(header.api_key, header.version):
@@ -89,7 +89,7 @@ class SaslGate:
         )
         return self._fail(AuthenticationFailed(reason), connection, response)
 
-    def _serve_authenticated(self, frame: memoryview, connection: Connection) -> Answer:
+    def _serve_authenticated(self, frame: memoryview, connection: Connection) -> HandlerResult:
         if self._expires_ms is not None and self._config.clock.monotonic_ms() > self._expires_ms:
             self._config.counters.sessions_expired += 1
             log.info(
@@ -102,14 +102,14 @@ class SaslGate:
     def _start_reauthentication(self, connection: Connection) -> bool:
         """Start a re-authentication. Return False if the previous one was too recent."""
         now_ms = self._config.clock.monotonic_ms()
-        if now_ms - self._reauth_ms < AGAIN_AFTER_MS:
+        if now_ms - self._reauth_ms < MIN_REAUTH_INTERVAL_MS:
             return False
         self._reauth_ms = now_ms
         self._previous_principal = connection.session.principal
         self._state = _State.HANDSHAKE
         return True
 
-    def _handshake(self, header: RequestHeader, mechanism: str, connection: Connection) -> Answer:
+    def _handshake(self, header: RequestHeader, mechanism: str, connection: Connection) -> HandlerResult:
         exchange = self._config.begin(mechanism)
         code = ErrorCode.NONE if exchange is not None else ErrorCode.UNSUPPORTED_SASL_MECHANISM
         response = _encode_response(header, error_code=code, mechanisms=tuple(self._config.mechanisms))
@@ -153,7 +153,7 @@ class SaslGate:
             raise AuthenticationFailed(f"cannot read user credentials: {error}") from error
         return response, None if exchange.user is None else self._complete(exchange, exchange.user, connection)
 
-    def _complete(self, exchange: Exchange, user: str, connection: Connection) -> int | None:
+    def _complete(self, exchange: SaslExchange, user: str, connection: Connection) -> int | None:
         principal = Principal(USER, user)
         if self._previous_principal is not None and principal != self._previous_principal:
             old, new = (
@@ -163,7 +163,7 @@ class SaslGate:
             raise AuthenticationFailed("user changed on re-authentication", client_message=message, user=user)
         lifetime_ms = self._config.lifetime_ms(exchange.expires_ms)
         connection.session = replace(connection.session, principal=principal)
-        connection.admitted = True
+        connection.authenticated = True
         connection.by_password = self._mechanism != "OAUTHBEARER"
         connection.incoming.frames.allow(self._max_frame_bytes)
         self._exchange = None
@@ -190,9 +190,9 @@ class SaslGate:
             return
         if self._config.audit is not None:
             self._config.audit.authentication_failed(connection.session, error.user, str(error), times)
-        if not self._config.lines.spend():
+        if not self._config.log_limiter.try_acquire():
             return
-        left_out = self._config.lines.left_out()
+        left_out = self._config.log_limiter.take_suppressed()
         log.warning(
             "authentication failed, connection closed",
             extra={

@@ -4,46 +4,46 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from tierd.base.clock import Clock
-from tierd.base.logs import Doubling
+from tierd.base.logs import FailureLogThrottle
 from tierd.broker.counters import Counters
-from tierd.broker.sasl.exchange import Exchange
+from tierd.broker.sasl.exchange import SaslExchange
 from tierd.broker.sasl.plain import PlainExchange
 from tierd.broker.sasl.scram import Mechanism, ScramExchange
-from tierd.broker.sasl.users import Users
-from tierd.broker.security.audit import Audit, Budget
+from tierd.broker.sasl.users import CredentialStore
+from tierd.broker.security.audit import Auditor, LogRateLimiter
 from tierd.config.listeners import MECHANISMS, Sasl
 from tierd.config.topic import DAY_MS
 
 if TYPE_CHECKING:
-    from tierd.broker.sasl.tokens import Tokens
+    from tierd.broker.sasl.tokens import TokenValidator
 
 
 _LONGEST_MS: Final = 3650 * DAY_MS
 """Upper limit on a session's lifetime, because a token can carry an arbitrarily large expiry time."""
 
 
-def tokens_of(settings: Sasl) -> "Tokens | None":
+def load_token_validator(settings: Sasl) -> "TokenValidator | None":
     """Return a token validator if OAUTHBEARER is enabled. Refuse to start if its key file is unusable."""
     if "OAUTHBEARER" not in settings.mechanisms:
         return None
-    from tierd.broker.sasl.tokens import Tokens  # slow to import and rarely needed
+    from tierd.broker.sasl.tokens import TokenValidator  # slow to import and rarely needed
 
-    return Tokens(settings.oauth)
+    return TokenValidator(settings.oauth)
 
 
 @dataclass(frozen=True, slots=True)
-class SaslSide:
+class SaslListenerConfig:
     """The SASL state that all connections of one listener share."""
 
     settings: Sasl
-    users: Users
-    tokens: "Tokens | None"
+    users: CredentialStore
+    tokens: "TokenValidator | None"
     clock: Clock
     counters: Counters
-    lines: Budget
+    log_limiter: LogRateLimiter
     """Limits failure log lines, so that a client that tries many names cannot fill the disk."""
-    audit: Audit | None = None
-    failures: Doubling = field(default_factory=Doubling)
+    audit: Auditor | None = None
+    failures: FailureLogThrottle = field(default_factory=FailureLogThrottle)
     """Suppresses repeated log lines, because failing clients retry many times a second."""
 
     @property
@@ -52,22 +52,22 @@ class SaslSide:
         return [name for name in MECHANISMS if name in self.settings.mechanisms]
 
     @property
-    def asks_password(self) -> bool:
+    def requires_password(self) -> bool:
         """Whether every enabled mechanism requires a user with a password."""
         return "OAUTHBEARER" not in self.settings.mechanisms
 
-    def begin(self, mechanism: str) -> Exchange | None:
+    def begin(self, mechanism: str) -> SaslExchange | None:
         """Start an exchange. Return None if *mechanism* is not enabled."""
         if mechanism not in self.settings.mechanisms:
             return None
         if mechanism == "PLAIN":
             return PlainExchange(self.users.check)
         if mechanism == "OAUTHBEARER":
-            from tierd.broker.sasl.tokens import TokenExchange
+            from tierd.broker.sasl.tokens import OAuthBearerExchange
 
             assert self.tokens is not None
-            return TokenExchange(self.tokens)
-        return ScramExchange(Mechanism.named(mechanism), self.users.shown)
+            return OAuthBearerExchange(self.tokens)
+        return ScramExchange(Mechanism.named(mechanism), self.users.credential_or_decoy)
 
     def lifetime_ms(self, expires_ms: int | None) -> int | None:
         """Return the lifetime of a session that is authenticated now, or None if it is unlimited."""

@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable
 
 from tierd.broker.sasl.exchange import AuthenticationFailed, authorization_id_error
 
-Check = Callable[[str, str], Awaitable[bool]]
+PasswordCheck = Callable[[str, str], Awaitable[bool]]
 """Returns whether a (user, password) pair is valid."""
 
 
@@ -13,7 +13,7 @@ class PlainExchange:
 
     expires_ms = None
 
-    def __init__(self, check: Check) -> None:
+    def __init__(self, check: PasswordCheck) -> None:
         self._check = check
         self.user: str | None = None
 

@@ -15,8 +15,8 @@ from typing import Final
 
 from tierd.broker.sasl.exchange import AuthenticationFailed, authorization_id_error
 
-LEAST_ITERATIONS: Final = 4096
-MOST_ITERATIONS: Final = 16384
+MIN_ITERATIONS: Final = 4096
+MAX_ITERATIONS: Final = 16384
 """The limits of Kafka's ScramMechanism."""
 SALT_BYTES: Final = 20
 _NONCE_BYTES: Final = 18
@@ -54,32 +54,32 @@ class Credential:
     server_key: bytes = field(repr=False)
 
 
-def salted(mechanism: Mechanism, password: str, salt: bytes, iterations: int) -> bytes:
+def salt_password(mechanism: Mechanism, password: str, salt: bytes, iterations: int) -> bytes:
     """Compute the salted password. This takes milliseconds, so do not call it on the event loop."""
     return hashlib.pbkdf2_hmac(mechanism.hash_name, password.encode(), salt, iterations)
 
 
-def credential_of(mechanism: Mechanism, salted_password: bytes, salt: bytes, iterations: int) -> Credential:
+def derive_credential(mechanism: Mechanism, salted_password: bytes, salt: bytes, iterations: int) -> Credential:
     """Derive the stored credential from a salted password."""
     client_key = _hmac(mechanism, salted_password, b"Client Key")
     stored_key = hashlib.new(mechanism.hash_name, client_key).digest()
     return Credential(salt, iterations, stored_key, _hmac(mechanism, salted_password, b"Server Key"))
 
 
-def new_credential(mechanism: Mechanism, password: str, iterations: int = LEAST_ITERATIONS) -> Credential:
+def new_credential(mechanism: Mechanism, password: str, iterations: int = MIN_ITERATIONS) -> Credential:
     """Create a credential with a random salt. This takes milliseconds."""
     salt = os.urandom(SALT_BYTES)
-    return credential_of(mechanism, salted(mechanism, password, salt, iterations), salt, iterations)
+    return derive_credential(mechanism, salt_password(mechanism, password, salt, iterations), salt, iterations)
 
 
-def matches(mechanism: Mechanism, credential: Credential, password: str) -> bool:
+def verify_password(mechanism: Mechanism, credential: Credential, password: str) -> bool:
     """Return whether *password* matches *credential*. This takes milliseconds."""
-    salted_password = salted(mechanism, password, credential.salt, credential.iterations)
-    candidate = credential_of(mechanism, salted_password, credential.salt, credential.iterations)
+    salted_password = salt_password(mechanism, password, credential.salt, credential.iterations)
+    candidate = derive_credential(mechanism, salted_password, credential.salt, credential.iterations)
     return hmac.compare_digest(candidate.stored_key, credential.stored_key)
 
 
-LookUp = Callable[[str, Mechanism], Awaitable[tuple[Credential, bool]]]
+CredentialLookup = Callable[[str, Mechanism], Awaitable[tuple[Credential, bool]]]
 """Returns a user's credential and True, or a decoy and False if the user does not exist."""
 
 _TEXT: Final = r"[^\x00,]*"
@@ -98,7 +98,7 @@ class ScramExchange:
 
     expires_ms = None
 
-    def __init__(self, mechanism: Mechanism, look_up: LookUp) -> None:
+    def __init__(self, mechanism: Mechanism, look_up: CredentialLookup) -> None:
         self._mechanism = mechanism
         self._look_up = look_up
         self.user: str | None = None

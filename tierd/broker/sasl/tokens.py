@@ -26,11 +26,11 @@ _INITIAL: Final = re.compile(
 )
 
 
-class BadKeys(TierdError):
+class JwksError(TierdError):
     """The JWKS file is unreadable or contains no usable signing key."""
 
 
-class TokenRefused(ValueError):
+class InvalidToken(ValueError):
     """A token failed validation. The message gives the reason and never contains the token."""
 
 
@@ -43,7 +43,7 @@ class Bearer:
     """Wall-clock expiry time, including the permitted clock skew."""
 
 
-class Tokens:
+class TokenValidator:
     """Validates the JWTs of one listener against its keys and expected claims."""
 
     def __init__(self, settings: OAuth) -> None:
@@ -55,7 +55,7 @@ class Tokens:
         self._audience = [name for name in audience if name] or None
         try:
             self._keys = read_keys(self._file)
-        except BadKeys as error:
+        except JwksError as error:
             raise StartRefused(f"cannot enable OAUTHBEARER: {error}") from error
 
     @property
@@ -81,10 +81,10 @@ class Tokens:
                 options={"require": ["exp", "iat", *(["iss"] if settings.issuer else [])]},
             )
         except jwt.PyJWTError as error:
-            raise TokenRefused(str(error)) from error
+            raise InvalidToken(str(error)) from error
         user = claims.get(claim)
         if not isinstance(user, str) or not user or not _is_encodable(user):
-            raise TokenRefused(f"claim {claim} is not a valid user name")
+            raise InvalidToken(f"claim {claim} is not a valid user name")
         return Bearer(user, (int(claims["exp"]) + settings.clock_skew_s) * 1000)
 
     def _key_for(self, header: dict[str, Any]) -> jwt.PyJWK:
@@ -92,10 +92,10 @@ class Tokens:
         key_id = header.get("kid")
         keys = [key for key in self._keys if key_id is None or key.key_id == key_id]
         if len(keys) != 1:
-            raise TokenRefused("the JWKS file has no unique key for the token's key id")
+            raise InvalidToken("the JWKS file has no unique key for the token's key id")
         # "alg" can be any JSON value, including an unhashable one.
         if str(header.get("alg")) not in _ALGORITHMS[str(keys[0].key_type)]:
-            raise TokenRefused("the token's algorithm does not match its key type")
+            raise InvalidToken("the token's algorithm does not match its key type")
         return keys[0]
 
 
@@ -109,12 +109,12 @@ def read_keys(path: Path) -> list[jwt.PyJWK]:
     try:
         rows = json.loads(path.read_bytes())["keys"]
     except OSError as error:
-        raise BadKeys(f"{path}: {error.strerror}") from error
+        raise JwksError(f"{path}: {error.strerror}") from error
     except (ValueError, KeyError, TypeError) as error:
-        raise BadKeys(f"{path}: not a JSON Web Key Set") from error
+        raise JwksError(f"{path}: not a JSON Web Key Set") from error
     keys = [key for row in rows if (key := _key(row)) is not None] if isinstance(rows, list) else []
     if not keys:
-        raise BadKeys(f"{path}: contains no RSA or EC signing key")
+        raise JwksError(f"{path}: contains no RSA or EC signing key")
     return keys
 
 
@@ -128,10 +128,10 @@ def _key(row: Any) -> jwt.PyJWK | None:
         return None
 
 
-class TokenExchange:
+class OAuthBearerExchange:
     """A single-message exchange, with a second message if the token is rejected."""
 
-    def __init__(self, tokens: Tokens) -> None:
+    def __init__(self, tokens: TokenValidator) -> None:
         self._tokens = tokens
         self._rejection: str | None = None
         self.user: str | None = None
@@ -145,7 +145,7 @@ class TokenExchange:
             raise AuthenticationFailed("malformed OAUTHBEARER message")
         try:
             bearer = self._tokens.check(match[2].decode("ascii"))
-        except TokenRefused as error:
+        except InvalidToken as error:
             self._rejection = f"token rejected: {error}"
             return _INVALID_TOKEN  # the client must acknowledge this before the exchange fails
         if match[1] and match[1] != bearer.user.encode():

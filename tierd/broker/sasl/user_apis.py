@@ -5,8 +5,8 @@ from typing import Any
 
 from tierd.base.errors import DiskFull, TierdError
 from tierd.broker.handler_types import ControlHandler
-from tierd.broker.sasl.scram import LEAST_ITERATIONS, MOST_ITERATIONS, Credential, Mechanism, credential_of
-from tierd.broker.sasl.users import Key, Users
+from tierd.broker.sasl.scram import MAX_ITERATIONS, MIN_ITERATIONS, Credential, Mechanism, derive_credential
+from tierd.broker.sasl.users import CredentialKey, CredentialStore
 from tierd.wire.api import ApiKey
 from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader
@@ -22,10 +22,10 @@ class _InvalidChange(ValueError):
         self.code = code
 
 
-class UserApis:
+class CredentialHandlers:
     """The error texts are Kafka's."""
 
-    def __init__(self, users: Users) -> None:
+    def __init__(self, users: CredentialStore) -> None:
         self._users = users
 
     def table(self) -> dict[ApiKey, ControlHandler]:
@@ -88,13 +88,13 @@ def _describe_user(user: str, counts: int, by_user: dict[str, list[Fields]]) -> 
 
 
 def _parse_changes(
-    request: Any, existing: dict[Key, Credential]
-) -> tuple[dict[Key, Credential], list[Key], dict[str, _InvalidChange]]:
+    request: Any, existing: dict[CredentialKey, Credential]
+) -> tuple[dict[CredentialKey, Credential], list[CredentialKey], dict[str, _InvalidChange]]:
     """Return the upserts, the deletions and the errors by user. One error cancels all changes for that user."""
     rows = (*request.deletions, *request.upsertions)
     counts = Counter((row.name, row.mechanism) for row in rows)
-    upserts: dict[Key, Credential] = {}
-    deletes: list[Key] = []
+    upserts: dict[CredentialKey, Credential] = {}
+    deletes: list[CredentialKey] = []
     errors: dict[str, _InvalidChange] = {}
     for row in rows:
         try:
@@ -112,7 +112,7 @@ def _parse_changes(
     return upserts, [key for key in deletes if key[0] not in errors], errors
 
 
-def _validate_key(user: str, mechanism: int, counts: "Counter[tuple[str, int]]") -> Key:
+def _validate_key(user: str, mechanism: int, counts: "Counter[tuple[str, int]]") -> CredentialKey:
     if not user:
         raise _InvalidChange(ErrorCode.UNACCEPTABLE_CREDENTIAL, "Username must not be empty")
     if mechanism not in list(Mechanism):
@@ -124,8 +124,8 @@ def _validate_key(user: str, mechanism: int, counts: "Counter[tuple[str, int]]")
 
 
 def _to_credential(mechanism: Mechanism, row: Any) -> Credential:
-    if row.iterations > MOST_ITERATIONS:
+    if row.iterations > MAX_ITERATIONS:
         raise _InvalidChange(ErrorCode.UNACCEPTABLE_CREDENTIAL, "Too many iterations")
-    if row.iterations < LEAST_ITERATIONS:
+    if row.iterations < MIN_ITERATIONS:
         raise _InvalidChange(ErrorCode.UNACCEPTABLE_CREDENTIAL, "Too few iterations")
-    return credential_of(mechanism, bytes(row.salted_password), bytes(row.salt), row.iterations)
+    return derive_credential(mechanism, bytes(row.salted_password), bytes(row.salt), row.iterations)

@@ -6,44 +6,44 @@ from collections.abc import Callable, Collection, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
 
-from tierd.broker.ongoing import Ongoing
+from tierd.broker.ongoing import BackgroundTasks
 from tierd.broker.registry import Registry
-from tierd.broker.sasl.decoys import Decoys
-from tierd.broker.sasl.scram import Credential, Mechanism, matches
+from tierd.broker.sasl.decoys import DecoyCredentials
+from tierd.broker.sasl.scram import Credential, Mechanism, verify_password
 
 _T = TypeVar("_T")
-Key = tuple[str, Mechanism]
+CredentialKey = tuple[str, Mechanism]
 _DECOY_SEED_KEY = "decoys"
 """Registry key of the secret from which decoys are derived. It is stored so that they survive a restart."""
 
 
-class Users:
+class CredentialStore:
     """Call from the event loop only. Registry access and password hashing run in two dedicated threads."""
 
     def __init__(self, registry: Registry, removed: Callable[[Collection[str]], None] = lambda _: None) -> None:
         """*removed* is called with the users whose last credential was deleted."""
         self._registry = registry
-        self.removed = removed
-        self._ongoing = Ongoing()
-        self._decoys: Decoys | None = None  # reset when users change; registry thread only
+        self.on_removed = removed
+        self._ongoing = BackgroundTasks()
+        self._decoys: DecoyCredentials | None = None  # reset when users change; registry thread only
         self._secret = os.urandom(32)
         self._registry_thread = ThreadPoolExecutor(1, "users")
         self._hashing = ThreadPoolExecutor(1, "passwords")
 
-    def nobody(self) -> bool:
+    def is_empty(self) -> bool:
         """Return whether there are no users. This reads the registry synchronously."""
         return not self._registry.passwords()
 
     async def credential(self, user: str, mechanism: Mechanism) -> Credential | None:
         """Return the user's credential, if any. May raise OSError or TierdError."""
-        return (await self._in_registry_thread(lambda: credentials(self._registry, user))).get((user, mechanism))
+        return (await self._in_registry_thread(lambda: read_credentials(self._registry, user))).get((user, mechanism))
 
-    async def shown(self, user: str, mechanism: Mechanism) -> tuple[Credential, bool]:
+    async def credential_or_decoy(self, user: str, mechanism: Mechanism) -> tuple[Credential, bool]:
         """Return (credential, True), or (decoy, False) for an unknown user. May raise OSError or TierdError."""
 
         def read() -> tuple[Credential, bool]:
-            decoy = self._get_decoys().of(mechanism, user)
-            stored = credentials(self._registry, user).get((user, mechanism))
+            decoy = self._get_decoys().for_scram(mechanism, user)
+            stored = read_credentials(self._registry, user).get((user, mechanism))
             return stored or decoy, stored is not None
 
         return await self._in_registry_thread(read)
@@ -52,42 +52,42 @@ class Users:
         """Return whether the password is valid and was not changed meanwhile. An unknown user takes as long."""
 
         def read() -> tuple[Mechanism, Credential, bool]:
-            decoy = self._get_decoys().first(user)
-            stored = credentials(self._registry, user)
+            decoy = self._get_decoys().for_plain(user)
+            stored = read_credentials(self._registry, user)
             mechanism = min((candidate for _, candidate in stored), default=None)
             return (*decoy, False) if mechanism is None else (mechanism, stored[user, mechanism], True)
 
         mechanism, credential, known = await self._in_registry_thread(read)
-        is_match = await self._run_in(self._hashing, lambda: matches(mechanism, credential, password))
+        is_match = await self._run_in(self._hashing, lambda: verify_password(mechanism, credential, password))
         return is_match and known and await self.credential(user, mechanism) == credential
 
-    async def all(self) -> dict[Key, Credential]:
+    async def all(self) -> dict[CredentialKey, Credential]:
         """Return all credentials. May raise OSError or TierdError."""
-        return await self._in_registry_thread(lambda: credentials(self._registry))
+        return await self._in_registry_thread(lambda: read_credentials(self._registry))
 
-    async def change(self, upserts: Mapping[Key, Credential], deletes: Collection[Key]) -> None:
+    async def change(self, upserts: Mapping[CredentialKey, Credential], deletes: Collection[CredentialKey]) -> None:
         """Apply the changes atomically and durably. May raise DiskFull, OSError or TierdError."""
-        await self._ongoing.whole(self._change(upserts, deletes))
+        await self._ongoing.run_shielded(self._change(upserts, deletes))
 
-    async def _change(self, upserts: Mapping[Key, Credential], deletes: Collection[Key]) -> None:
+    async def _change(self, upserts: Mapping[CredentialKey, Credential], deletes: Collection[CredentialKey]) -> None:
         def work() -> None:
             self._decoys = None
-            change(self._registry, upserts, deletes)
+            write_credentials(self._registry, upserts, deletes)
 
         await self._in_registry_thread(work)
         remaining = {user for user, _ in await self.all()}
-        self.removed({user for user, _ in deletes} - remaining)
+        self.on_removed({user for user, _ in deletes} - remaining)
 
     async def close(self) -> None:
         """Wait for changes in progress, then stop the threads."""
-        await self._ongoing.settle()
+        await self._ongoing.drain()
         self._registry_thread.shutdown(wait=False)
         self._hashing.shutdown(wait=False, cancel_futures=True)
 
-    def _get_decoys(self) -> Decoys:
+    def _get_decoys(self) -> DecoyCredentials:
         if self._decoys is None:
             secret = bytes.fromhex(self._registry.get(_DECOY_SEED_KEY) or "") or self._secret
-            self._decoys = Decoys(credentials(self._registry), secret)
+            self._decoys = DecoyCredentials(read_credentials(self._registry), secret)
         return self._decoys
 
     async def _in_registry_thread(self, work: Callable[[], _T]) -> _T:
@@ -97,7 +97,7 @@ class Users:
         return await asyncio.get_running_loop().run_in_executor(threads, work)
 
 
-def credentials(registry: Registry, user: str | None = None) -> dict[Key, Credential]:
+def read_credentials(registry: Registry, user: str | None = None) -> dict[CredentialKey, Credential]:
     """Read the credentials of *user*, or of all users."""
     return {
         (name, Mechanism(mechanism)): Credential(salt, iterations, stored_key, server_key)
@@ -105,7 +105,9 @@ def credentials(registry: Registry, user: str | None = None) -> dict[Key, Creden
     }
 
 
-def change(registry: Registry, upserts: Mapping[Key, Credential], deletes: Collection[Key]) -> None:
+def write_credentials(
+    registry: Registry, upserts: Mapping[CredentialKey, Credential], deletes: Collection[CredentialKey]
+) -> None:
     """Apply the upserts and deletions in one transaction."""
     if registry.get(_DECOY_SEED_KEY) is None:
         registry.put(_DECOY_SEED_KEY, os.urandom(32).hex())

@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 from tierd.base.errors import DiskFull
 from tierd.broker.handler_types import ControlHandler
 from tierd.broker.operations import Operation
-from tierd.broker.security.acls import Acl, AclFilter, Kind, Pattern, Permission, problem
+from tierd.broker.security.acls import AclBinding, AclFilter, PatternType, PermissionType, ResourceType, validate_acl
 from tierd.broker.security.authorizer import Authorizer, TooManyAcls
 from tierd.wire.api import ApiKey
 from tierd.wire.errors import ErrorCode
@@ -18,11 +18,11 @@ from tierd.wire.header import RequestHeader
 log = logging.getLogger(__name__)
 
 Fields = dict[str, object]
-_Enum = TypeVar("_Enum", Kind, Pattern, Permission, Operation)
+_Enum = TypeVar("_Enum", ResourceType, PatternType, PermissionType, Operation)
 _NO_AUTHORIZER = "No Authorizer is configured on the broker"
 
 
-class AclApis:
+class AclHandlers:
     """Without an authorizer, every request gets SECURITY_DISABLED, as in Kafka."""
 
     def __init__(self, authorizer: Authorizer | None) -> None:
@@ -53,7 +53,7 @@ class AclApis:
         if self._authorizer is None:
             return {"results": [_result(ErrorCode.SECURITY_DISABLED, _NO_AUTHORIZER)] * len(request.creations)}
         acls = [_acl(row) for row in request.creations]
-        problems = [problem(acl) for acl in acls]
+        problems = [validate_acl(acl) for acl in acls]
         valid = [acl for acl, reason in zip(acls, problems, strict=True) if reason is None]
         code, message = ErrorCode.NONE, None
         try:
@@ -95,39 +95,39 @@ def _to_enum(enum: type[_Enum], value: int) -> _Enum:
     return enum(value) if value in enum._value2member_map_ else enum(0)
 
 
-def _acl(row: Any) -> Acl:
-    return Acl(
-        _to_enum(Kind, row.resource_type),
-        _to_enum(Pattern, row.resource_pattern_type),
+def _acl(row: Any) -> AclBinding:
+    return AclBinding(
+        _to_enum(ResourceType, row.resource_type),
+        _to_enum(PatternType, row.resource_pattern_type),
         row.resource_name,
         row.principal,
         row.host,
         _to_enum(Operation, row.operation),
-        _to_enum(Permission, row.permission_type),
+        _to_enum(PermissionType, row.permission_type),
     )
 
 
 def _filter(row: Any) -> AclFilter:
     """Build a filter from a DescribeAcls request or from one entry of DeleteAcls."""
     return AclFilter(
-        _to_enum(Kind, row.resource_type_filter),
-        _to_enum(Pattern, row.pattern_type_filter),
+        _to_enum(ResourceType, row.resource_type_filter),
+        _to_enum(PatternType, row.pattern_type_filter),
         row.resource_name_filter,
         row.principal_filter,
         row.host_filter,
         _to_enum(Operation, row.operation),
-        _to_enum(Permission, row.permission_type),
+        _to_enum(PermissionType, row.permission_type),
     )
 
 
-def _binding_rows(acls: Iterable[Acl]) -> list[Fields]:
+def _binding_rows(acls: Iterable[AclBinding]) -> list[Fields]:
     return [
         {"resource_type": acl.kind, "resource_name": acl.name, "pattern_type": acl.pattern, **_entry_fields(acl)}
         for acl in acls
     ]
 
 
-def _entry_fields(acl: Acl) -> Fields:
+def _entry_fields(acl: AclBinding) -> Fields:
     """Return the access control entry of a binding: its fields without the resource pattern."""
     return {"principal": acl.principal, "host": acl.host, "operation": acl.operation, "permission_type": acl.permission}
 

@@ -9,12 +9,12 @@ from tierd.remote.access import AclRow
 
 WILDCARD: Final = "*"
 """Matches any host, or any resource when used as a literal name."""
-EVERYBODY: Final = "User:*"
+ANY_PRINCIPAL: Final = "User:*"
 CLUSTER_NAME: Final = "kafka-cluster"
 """The name of the only CLUSTER resource."""
 
 
-class Kind(IntEnum):
+class ResourceType(IntEnum):
     """Kafka's resource types, with their wire values."""
 
     UNKNOWN = 0
@@ -27,7 +27,7 @@ class Kind(IntEnum):
     USER = 7
 
 
-class Pattern(IntEnum):
+class PatternType(IntEnum):
     """Kafka's pattern types. MATCH, for filters only, selects every pattern that applies to a resource name."""
 
     UNKNOWN = 0
@@ -37,7 +37,7 @@ class Pattern(IntEnum):
     PREFIXED = 4
 
 
-class Permission(IntEnum):
+class PermissionType(IntEnum):
     UNKNOWN = 0
     ANY = 1
     DENY = 2
@@ -45,22 +45,30 @@ class Permission(IntEnum):
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class Acl:
+class AclBinding:
     """One ACL: a resource pattern and an access control entry. *principal* need not be an existing user."""
 
-    kind: Kind
-    pattern: Pattern
+    kind: ResourceType
+    pattern: PatternType
     name: str
     principal: str
     host: str
     operation: Operation
-    permission: Permission
+    permission: PermissionType
 
     @classmethod
-    def of_row(cls, row: AclRow) -> "Acl":
+    def from_row(cls, row: AclRow) -> "AclBinding":
         """Convert a registry row. Raise ValueError if it holds an unknown enum value."""
         kind, pattern, name, principal, host, operation, permission = row
-        return cls(Kind(kind), Pattern(pattern), name, principal, host, Operation(operation), Permission(permission))
+        return cls(
+            ResourceType(kind),
+            PatternType(pattern),
+            name,
+            principal,
+            host,
+            Operation(operation),
+            PermissionType(permission),
+        )
 
     @property
     def row(self) -> AclRow:
@@ -85,55 +93,55 @@ class Acl:
 class AclFilter:
     """Selects ACL bindings. A field that is None or ANY matches everything."""
 
-    kind: Kind = Kind.ANY
-    pattern: Pattern = Pattern.ANY
+    kind: ResourceType = ResourceType.ANY
+    pattern: PatternType = PatternType.ANY
     name: str | None = None
     principal: str | None = None
     host: str | None = None
     operation: Operation = Operation.ANY
-    permission: Permission = Permission.ANY
+    permission: PermissionType = PermissionType.ANY
 
     @property
     def unknown(self) -> str | None:
         """Kafka's name for the part of the filter that has an UNKNOWN value, if any."""
-        if Kind.UNKNOWN is self.kind or Pattern.UNKNOWN is self.pattern:
+        if ResourceType.UNKNOWN is self.kind or PatternType.UNKNOWN is self.pattern:
             return "patternFilter"
-        if Operation.UNKNOWN is self.operation or Permission.UNKNOWN is self.permission:
+        if Operation.UNKNOWN is self.operation or PermissionType.UNKNOWN is self.permission:
             return "entryFilter"
         return None
 
-    def matches(self, acl: Acl) -> bool:
+    def matches(self, acl: AclBinding) -> bool:
         return (
-            self.kind in (Kind.ANY, acl.kind)
+            self.kind in (ResourceType.ANY, acl.kind)
             and self._matches_resource(acl)
             and self.principal in (None, acl.principal)
             and self.host in (None, acl.host)
             and self.operation in (Operation.ANY, acl.operation)
-            and self.permission in (Permission.ANY, acl.permission)
+            and self.permission in (PermissionType.ANY, acl.permission)
         )
 
-    def _matches_resource(self, acl: Acl) -> bool:
-        if self.pattern not in (Pattern.ANY, Pattern.MATCH, acl.pattern):
+    def _matches_resource(self, acl: AclBinding) -> bool:
+        if self.pattern not in (PatternType.ANY, PatternType.MATCH, acl.pattern):
             return False
         if self.name is None or self.name == acl.name:
             return True
-        if self.pattern is not Pattern.MATCH:
+        if self.pattern is not PatternType.MATCH:
             return False
-        return acl.name == WILDCARD if acl.pattern is Pattern.LITERAL else self.name.startswith(acl.name)
+        return acl.name == WILDCARD if acl.pattern is PatternType.LITERAL else self.name.startswith(acl.name)
 
 
-def problem(acl: Acl) -> str | None:
+def validate_acl(acl: AclBinding) -> str | None:
     """Return Kafka's error message if the binding is invalid, otherwise None."""
     checks = (
         (
-            acl.kind is Kind.CLUSTER and acl.name != CLUSTER_NAME,
+            acl.kind is ResourceType.CLUSTER and acl.name != CLUSTER_NAME,
             f"The only valid name for the CLUSTER resource is {CLUSTER_NAME}",
         ),
         (not acl.name, "Invalid empty resource name"),
-        (acl.kind <= Kind.ANY, f"Invalid resourceType {acl.kind.name}"),
-        (acl.pattern not in (Pattern.LITERAL, Pattern.PREFIXED), f"Invalid patternType {acl.pattern.name}"),
+        (acl.kind <= ResourceType.ANY, f"Invalid resourceType {acl.kind.name}"),
+        (acl.pattern not in (PatternType.LITERAL, PatternType.PREFIXED), f"Invalid patternType {acl.pattern.name}"),
         (acl.operation <= Operation.ANY, f"Invalid operation {acl.operation.name}"),
-        (acl.permission <= Permission.ANY, f"Invalid permissionType {acl.permission.name}"),
+        (acl.permission <= PermissionType.ANY, f"Invalid permissionType {acl.permission.name}"),
         (
             ":" not in acl.principal,
             f"Could not parse principal from `{acl.principal}` (no colon is present separating the principal type "

@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import Any, Final, TextIO, TypeVar
 
 from tierd.base.clock import Clock
-from tierd.base.logs import Doubling
+from tierd.base.logs import FailureLogThrottle
 from tierd.base.session import Session
-from tierd.broker.ongoing import Ongoing
+from tierd.broker.ongoing import BackgroundTasks
 from tierd.broker.operations import Operation
 from tierd.wire.api import ApiKey
 from tierd.wire.errors import ErrorCode
@@ -38,24 +38,24 @@ _T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True)
-class Denied:
+class Denial:
     """An operation that the authorizer denied. *by* is the DENY ACL, or None if no ACL allowed the operation."""
 
     header: RequestHeader
     operation: Operation
     kind: Enum
     name: str
-    by: object | None
+    acl: object | None
 
 
-class AuditFile:
+class AuditFileSink:
     """Appends audit lines to a file. If log rotation renames or removes it, the next write re-creates it."""
 
     def __init__(self, path: Path) -> None:
         """Raise OSError if the file cannot be opened for writing."""
         self._path = path
         self._file = self._open()
-        self._failures = Doubling()
+        self._failures = FailureLogThrottle()
 
     def write(self, line: str) -> None:
         try:
@@ -87,14 +87,14 @@ class AuditFile:
         return (opened.st_dev, opened.st_ino) != (current.st_dev, current.st_ino)
 
 
-class AuditLog:
+class AuditLogSink:
     """Writes audit lines to the daemon's log."""
 
     def write(self, line: str) -> None:
         log.info("audit", extra={"line": line})
 
 
-class Budget:
+class LogRateLimiter:
     """Limits the log lines that rejected clients can cause per minute, and counts the suppressed ones."""
 
     def __init__(self, clock: Clock) -> None:
@@ -103,7 +103,7 @@ class Budget:
         self._spent = 0
         self._left_out = 0
 
-    def spend(self) -> bool:
+    def try_acquire(self) -> bool:
         now_ms = self._clock.monotonic_ms()
         if self._window_start_ms is None or now_ms - self._window_start_ms >= _WINDOW_MS:
             self._window_start_ms, self._spent = now_ms, 0
@@ -111,29 +111,31 @@ class Budget:
         self._left_out += self._spent > _MAX_LINES
         return self._spent <= _MAX_LINES
 
-    def left_out(self) -> int:
+    def take_suppressed(self) -> int:
         """Return the number of lines suppressed since the last call."""
         count, self._left_out = self._left_out, 0
         return count
 
 
-class Audit:
+class Auditor:
     """Formats audit events and writes them to every sink."""
 
-    def __init__(self, sinks: "list[AuditFile | AuditLog]", clock: Clock) -> None:
+    def __init__(self, sinks: "list[AuditFileSink | AuditLogSink]", clock: Clock) -> None:
         self._sinks = sinks
         self._clock = clock
-        self._denials = Doubling()
-        self._budget = Budget(clock)
-        self._ongoing = Ongoing()
+        self._denials = FailureLogThrottle()
+        self._budget = LogRateLimiter(clock)
+        self._ongoing = BackgroundTasks()
 
-    async def whole(self, work: Coroutine[Any, Any, _T]) -> _T:
+    async def run_shielded(self, work: Coroutine[Any, Any, _T]) -> _T:
         """Run an audited request to completion, so that it is recorded even if the client disconnects."""
-        return await self._ongoing.whole(work)
+        return await self._ongoing.run_shielded(work)
 
-    def act(self, header: RequestHeader, act: str, details: Mapping[str, object], code: int, message: object) -> None:
+    def admin_request(
+        self, header: RequestHeader, act: str, details: Mapping[str, object], code: int, message: object
+    ) -> None:
         """Record an administrative request and its outcome."""
-        if code and not self._budget.spend():
+        if code and not self._budget.try_acquire():
             return
         fields = {"event": act, **_session_fields(header.session), "client_id": header.client_id, **details}
         if not code:
@@ -142,16 +144,16 @@ class Audit:
         reason = {"why": str(message)} if message else {}
         self._write({**_truncate(fields), "outcome": ErrorCode(code).name, **_truncate(reason)})
 
-    def by_hand(self, act: str, details: Mapping[str, object]) -> None:
+    def control_command(self, act: str, details: Mapping[str, object]) -> None:
         """Record an action taken on the control socket, which is open to any user who can write the state directory."""
         self._write({"event": act, "principal": None, "address": "control socket", **details, "outcome": OK})
 
-    def denied(self, denied: Denied) -> None:
+    def denied(self, denied: Denial) -> None:
         """Record a denied operation. Repeats are recorded each time their count doubles."""
         session = denied.header.session
         key = session.principal, session.host, denied.operation, denied.kind, denied.name
         times = self._denials.failed(key)
-        if times is None or not self._budget.spend():
+        if times is None or not self._budget.try_acquire():
             return
         fields = {
             "event": "denied",
@@ -160,14 +162,14 @@ class Audit:
             "api": ApiKey(denied.header.api_key).name,
             "operation": denied.operation.name,
             "resource": f"{denied.kind.name}:{denied.name}",
-            "rule": None if denied.by is None else str(denied.by),
+            "rule": None if denied.acl is None else str(denied.acl),
             "times": times,
         }
         self._write({**_truncate(fields), "outcome": "DENIED"})
 
     def authentication_failed(self, session: Session, user: str | None, reason: str, times: int) -> None:
         """Record a failed authentication. *user* is the name that the client claimed."""
-        if not self._budget.spend():
+        if not self._budget.try_acquire():
             return
         fields = {
             "event": "authentication",
@@ -180,13 +182,13 @@ class Audit:
 
     async def close(self) -> None:
         """Wait briefly for audited requests in progress, then close the files."""
-        await self._ongoing.settle(_CLOSE_TIMEOUT_S)
+        await self._ongoing.drain(_CLOSE_TIMEOUT_S)
         for sink in self._sinks:
-            if isinstance(sink, AuditFile):
+            if isinstance(sink, AuditFileSink):
                 sink.close()
 
     def _write(self, fields: Mapping[str, object]) -> None:
-        if left_out := self._budget.left_out():
+        if left_out := self._budget.take_suppressed():
             fields = {**fields, "left_out": left_out}
         now = datetime.fromtimestamp(self._clock.now_ms() / 1000, UTC).isoformat(timespec="milliseconds")
         line = json.dumps({"time": now.replace("+00:00", "Z"), **fields})

@@ -4,48 +4,52 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 from tierd.broker.operations import Operation
-from tierd.broker.partitions import Partitions
-from tierd.broker.security.acls import Acl, Kind, Pattern, Permission
-from tierd.broker.security.audit import Audit
-from tierd.broker.security.guarding import Answer, Handler
+from tierd.broker.partitions import PartitionManager
+from tierd.broker.security.acls import AclBinding, PatternType, PermissionType, ResourceType
+from tierd.broker.security.audit import Auditor
+from tierd.broker.security.guarding import Handler, Response
 from tierd.wire.api import ApiKey
 from tierd.wire.header import RequestHeader
 
 _Event = tuple[Mapping[str, object], int, object]
 """One audit event: the fields that identify the resource, the error code and the error message."""
-_Extractor = Callable[[Any, Answer], Iterator[_Event]]
+_Extractor = Callable[[Any, Response], Iterator[_Event]]
 
 
-def audited(table: Mapping[ApiKey, Handler], audit: Audit, partitions: Partitions) -> dict[ApiKey, Handler]:
+def with_auditing(
+    table: Mapping[ApiKey, Handler], audit: Auditor, partitions: PartitionManager
+) -> dict[ApiKey, Handler]:
     """Return the handler table with auditing added to every administrative API."""
     watched = {key: _with_audit(table[key], audit, *_AUDITED_APIS[key]) for key in table if key in _AUDITED_APIS}
     return {**table, **watched, ApiKey.METADATA: _with_auto_create_audit(table[ApiKey.METADATA], audit, partitions)}
 
 
-def _with_audit(handler: Handler, audit: Audit, act: str, read: _Extractor) -> Handler:
+def _with_audit(handler: Handler, audit: Auditor, act: str, read: _Extractor) -> Handler:
     async def handle(header: RequestHeader, request: Any) -> Any:
         response = await handler(header, request)
         if not getattr(request, "validate_only", False):
             for details, code, message in read(request, response):
-                audit.act(header, act, details, code, message)
+                audit.admin_request(header, act, details, code, message)
         return response
 
-    return lambda header, request: audit.whole(handle(header, request))
+    return lambda header, request: audit.run_shielded(handle(header, request))
 
 
-def _with_auto_create_audit(handler: Handler, audit: Audit, partitions: Partitions) -> Handler:
+def _with_auto_create_audit(handler: Handler, audit: Auditor, partitions: PartitionManager) -> Handler:
     """Audit the topics that a Metadata request creates automatically."""
 
     async def audit_creation(header: RequestHeader, request: Any, absent: set[str]) -> Any:
         response = await handler(header, request)
         for row in response["topics"]:
             if row["name"] in absent and not row["error_code"]:
-                audit.act(header, "create topic", {"topic": row["name"], "on_first_mention": True}, 0, None)
+                audit.admin_request(header, "create topic", {"topic": row["name"], "on_first_mention": True}, 0, None)
         return response
 
     async def handle(header: RequestHeader, request: Any) -> Any:
         absent = {row.name for row in request.topics or () if row.name and partitions.topic(row.name) is None}
-        return await (audit.whole(audit_creation(header, request, absent)) if absent else handler(header, request))
+        return await (
+            audit.run_shielded(audit_creation(header, request, absent)) if absent else handler(header, request)
+        )
 
     return handle
 
@@ -53,14 +57,14 @@ def _with_auto_create_audit(handler: Handler, audit: Audit, partitions: Partitio
 def _rows(rows: str, label: str, name: str = "name") -> _Extractor:
     """Return an extractor that yields one event per row of the response field *rows*."""
 
-    def read(request: Any, response: Answer) -> Iterator[_Event]:
+    def read(request: Any, response: Response) -> Iterator[_Event]:
         for row in response[rows]:
             yield {label: row[name]}, row["error_code"], row.get("error_message")
 
     return read
 
 
-def _configs(request: Any, response: Answer) -> Iterator[_Event]:
+def _configs(request: Any, response: Response) -> Iterator[_Event]:
     names = {
         (row.resource_type, row.resource_name): [config.name for config in row.configs] for row in request.resources
     }
@@ -79,7 +83,7 @@ _CONFIG_RESOURCE_TYPES: Final = {2: "TOPIC", 4: "BROKER", 8: "BROKER_LOGGER", 16
 def _partitions(topics: str, name: str) -> _Extractor:
     """Return an extractor that yields one event per partition of each topic in the response field *topics*."""
 
-    def read(request: Any, response: Answer) -> Iterator[_Event]:
+    def read(request: Any, response: Response) -> Iterator[_Event]:
         for topic in response.get(topics, ()):
             for part in topic["partitions"]:
                 details = {"partition": f"{topic[name]}-{part['partition_index']}"}
@@ -88,7 +92,7 @@ def _partitions(topics: str, name: str) -> _Extractor:
     return read
 
 
-def _offsets(request: Any, response: Answer) -> Iterator[_Event]:
+def _offsets(request: Any, response: Response) -> Iterator[_Event]:
     if response["error_code"]:
         yield {"group": request.group_id}, response["error_code"], None
         return
@@ -96,14 +100,14 @@ def _offsets(request: Any, response: Answer) -> Iterator[_Event]:
         yield {"group": request.group_id, **details}, code, message
 
 
-def _created_acls(request: Any, response: Answer) -> Iterator[_Event]:
+def _created_acls(request: Any, response: Response) -> Iterator[_Event]:
     for creation, row in zip(request.creations, response["results"], strict=True):
         resource = creation.resource_type, creation.resource_pattern_type, creation.resource_name
         rule = _format_acl(*resource, creation.principal, creation.host, creation.operation, creation.permission_type)
         yield {"rule": rule}, row["error_code"], row["error_message"]
 
 
-def _deleted_acls(request: Any, response: Answer) -> Iterator[_Event]:
+def _deleted_acls(request: Any, response: Response) -> Iterator[_Event]:
     for row in response["filter_results"]:
         if row["error_code"]:
             yield {"rule": None}, row["error_code"], row["error_message"]
@@ -120,20 +124,20 @@ def _format_acl(*values: Any) -> str:
     """Format a binding as `AclBinding` does, or as raw values if one of them is not a valid enum value."""
     kind, pattern, name, principal, host, operation, permission = values
     try:
-        resource = Kind(kind), Pattern(pattern), name
-        return str(Acl(*resource, principal, host, Operation(operation), Permission(permission)))
+        resource = ResourceType(kind), PatternType(pattern), name
+        return str(AclBinding(*resource, principal, host, Operation(operation), PermissionType(permission)))
     except ValueError:
         return str(dict(zip(_ACL_FIELDS, values, strict=True)))
 
 
-def _quotas(request: Any, response: Answer) -> Iterator[_Event]:
+def _quotas(request: Any, response: Response) -> Iterator[_Event]:
     for entry, row in zip(request.entries, response["entries"], strict=True):
         entity = {component.entity_type: component.entity_name for component in entry.entity}
         limits = {op.key: None if op.remove else op.value for op in entry.ops}
         yield {"entity": entity, "limits": limits}, row["error_code"], row["error_message"]
 
 
-def _moves(request: Any, response: Answer) -> Iterator[_Event]:
+def _moves(request: Any, response: Response) -> Iterator[_Event]:
     targets = {(t.name, n): log_dir.path for log_dir in request.dirs for t in log_dir.topics for n in t.partitions}
     for topic in response["results"]:
         for part in topic["partitions"]:
@@ -142,7 +146,7 @@ def _moves(request: Any, response: Answer) -> Iterator[_Event]:
             yield details, part["error_code"], None
 
 
-def _markers(request: Any, response: Answer) -> Iterator[_Event]:
+def _markers(request: Any, response: Response) -> Iterator[_Event]:
     for marker in response["markers"]:
         for details, code, message in _partitions("topics", "name")(request, marker):
             yield {"producer_id": marker["producer_id"], **details}, code, message

@@ -6,15 +6,15 @@ from typing import Final
 
 from tierd.base.errors import TierdError
 from tierd.base.session import Principal, Session
-from tierd.broker.ongoing import Ongoing
+from tierd.broker.ongoing import BackgroundTasks
 from tierd.broker.registry import Registry
-from tierd.broker.security.acls import Acl, AclFilter
-from tierd.broker.security.asking import Asking, Rights
-from tierd.broker.security.audit import Denied
-from tierd.broker.security.matcher import Rules
+from tierd.broker.security.acls import AclBinding, AclFilter
+from tierd.broker.security.asking import ClientPermissions, RequestAuth
+from tierd.broker.security.audit import Denial
+from tierd.broker.security.matcher import AclIndex
 from tierd.wire.header import RequestHeader
 
-MOST_ACLS: Final = 100_000
+MAX_ACLS: Final = 100_000
 _MAX_CLIENTS: Final = 10_000
 """Maximum number of sessions whose permissions are cached."""
 
@@ -32,7 +32,7 @@ class Authorizer:
         *,
         super_users: Collection[Principal],
         allow_without: bool,
-        tell: Callable[[Denied], None] = lambda denied: None,
+        tell: Callable[[Denial], None] = lambda denied: None,
     ) -> None:
         """*allow_without* is allow.everyone.if.no.acl.found. *tell* is called for every reported denial."""
         self._registry = registry
@@ -40,26 +40,28 @@ class Authorizer:
         self._allow_without = allow_without
         self._on_denied = tell
         self._changing = asyncio.Lock()
-        self._ongoing = Ongoing()
-        self.acls: frozenset[Acl] = frozenset(map(Acl.of_row, registry.acls()))
-        self._by_session: dict[Session, Rights] = {}
-        self._by_session_id: dict[int, tuple[Session, Rights]] = {}
+        self._ongoing = BackgroundTasks()
+        self.acls: frozenset[AclBinding] = frozenset(map(AclBinding.from_row, registry.acls()))
+        self._by_session: dict[Session, ClientPermissions] = {}
+        self._by_session_id: dict[int, tuple[Session, ClientPermissions]] = {}
         """Keyed by `id(session)`, which is faster than hashing it. Holding the session prevents reuse of its id."""
         self._rules = self._build_index(self.acls)
 
-    def rights(self, session: Session) -> Rights:
+    def permissions(self, session: Session) -> ClientPermissions:
         """Return the session's permissions under the current ACLs."""
         known = self._by_session_id.get(id(session))
         return self._cache_permissions(session) if known is None else known[1]
 
-    def _cache_permissions(self, session: Session) -> Rights:
+    def _cache_permissions(self, session: Session) -> ClientPermissions:
         """Cache the session's permissions. Equal sessions share one entry."""
         if len(self._by_session_id) >= _MAX_CLIENTS:
             self._clear_cache()
         permissions = self._by_session.get(session)
         if permissions is None:
             is_super_user = session.principal in self._super_users
-            permissions = self._by_session[session] = Rights(self._rules, session, is_super_user=is_super_user)
+            permissions = self._by_session[session] = ClientPermissions(
+                self._rules, session, is_super_user=is_super_user
+            )
         self._by_session_id[id(session)] = session, permissions
         return permissions
 
@@ -67,31 +69,31 @@ class Authorizer:
         self._by_session_id.clear()
         self._by_session.clear()
 
-    def asking(self, header: RequestHeader) -> Asking:
-        return Asking(header, self.rights(header.session), self._on_denied)
+    def for_request(self, header: RequestHeader) -> RequestAuth:
+        return RequestAuth(header, self.permissions(header.session), self._on_denied)
 
-    def matching(self, acl_filter: AclFilter) -> list[Acl]:
+    def matching(self, acl_filter: AclFilter) -> list[AclBinding]:
         """Return the ACLs that match the filter, sorted. Thread-safe."""
         return sorted(acl for acl in self.acls if acl_filter.matches(acl))
 
-    async def add(self, acls: Collection[Acl]) -> None:
+    async def add(self, acls: Collection[AclBinding]) -> None:
         """Create ACLs. May raise TooManyAcls, DiskFull or OSError."""
-        await self._ongoing.whole(self._add(acls))
+        await self._ongoing.run_shielded(self._add(acls))
 
-    async def _add(self, acls: Collection[Acl]) -> None:
+    async def _add(self, acls: Collection[AclBinding]) -> None:
         async with self._changing:
             new = frozenset(acls) - self.acls
-            if len(self.acls) + len(new) > MOST_ACLS:
+            if len(self.acls) + len(new) > MAX_ACLS:
                 raise TooManyAcls(
-                    f"the broker is limited to {MOST_ACLS} ACLs; delete unused ones or use prefixed patterns"
+                    f"the broker is limited to {MAX_ACLS} ACLs; delete unused ones or use prefixed patterns"
                 )
             await self._change(new, frozenset())
 
-    async def remove(self, filters: Sequence[AclFilter]) -> list[list[Acl]]:
+    async def remove(self, filters: Sequence[AclFilter]) -> list[list[AclBinding]]:
         """Delete the matching ACLs and return them per filter. May raise DiskFull or OSError."""
-        return await self._ongoing.whole(self._remove(filters))
+        return await self._ongoing.run_shielded(self._remove(filters))
 
-    async def _remove(self, filters: Sequence[AclFilter]) -> list[list[Acl]]:
+    async def _remove(self, filters: Sequence[AclFilter]) -> list[list[AclBinding]]:
         async with self._changing:
             matches = [await asyncio.to_thread(self.matching, acl_filter) for acl_filter in filters]
             await self._change(frozenset(), frozenset(acl for acls in matches for acl in acls))
@@ -99,9 +101,9 @@ class Authorizer:
 
     async def close(self) -> None:
         """Wait for changes in progress."""
-        await self._ongoing.settle()
+        await self._ongoing.drain()
 
-    async def _change(self, new: frozenset[Acl], removed: frozenset[Acl]) -> None:
+    async def _change(self, new: frozenset[AclBinding], removed: frozenset[AclBinding]) -> None:
         if not new and not removed:
             return
         rows = [acl.row for acl in new], [acl.row for acl in removed]
@@ -111,5 +113,5 @@ class Authorizer:
         self.acls = acls
         self._clear_cache()
 
-    def _build_index(self, acls: Collection[Acl]) -> Rules:
-        return Rules(acls, allow_without=self._allow_without)
+    def _build_index(self, acls: Collection[AclBinding]) -> AclIndex:
+        return AclIndex(acls, allow_without=self._allow_without)

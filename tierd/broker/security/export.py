@@ -13,12 +13,12 @@ from tierd.remote.view import Claim, ClaimState
 
 log = logging.getLogger(__name__)
 
-OWED: Final = "access.owed"
+RESTORE_PENDING_KEY: Final = "access.owed"
 """Registry key that is set while the bucket may hold ACLs that have not been loaded. It suspends the backup."""
 _NOT_LOADED = "the bucket was unavailable at startup, so its ACLs and quotas have not been loaded; restart tierd"
 
 
-class AccessTier(Protocol):
+class AccessBackupStore(Protocol):
     """The part of the tierer's interface that the backup uses."""
 
     @property
@@ -29,10 +29,12 @@ class AccessTier(Protocol):
     async def newest_access(self) -> AccessFile | None: ...
 
 
-class AccessExport:
+class AccessBackup:
     """Uploads ACLs and quotas every *every_ms* if they changed. Event loop thread only; cancel `run` to stop it."""
 
-    def __init__(self, registry: Registry, tier: AccessTier, clock: Clock, every_ms: int, *, enforced: bool) -> None:
+    def __init__(
+        self, registry: Registry, tier: AccessBackupStore, clock: Clock, every_ms: int, *, enforced: bool
+    ) -> None:
         """*enforced* records whether the authorizer is enabled."""
         self._registry = registry
         self._tier = tier
@@ -69,7 +71,7 @@ class AccessExport:
         if changes == self._exported_changes:
             return
         file = await asyncio.to_thread(self._snapshot)
-        if await asyncio.to_thread(self._registry.get, OWED):
+        if await asyncio.to_thread(self._registry.get, RESTORE_PENDING_KEY):
             self.failure = None if file.is_empty else Failure(operation=Operation.ACCESS_FILE, error=_NOT_LOADED)
             return
         if self._exported_changes is not None or not file.is_empty or await self._tier.newest_access() is not None:

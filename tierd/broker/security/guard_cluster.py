@@ -3,15 +3,15 @@
 from typing import Any
 
 from tierd.broker.operations import Operation
-from tierd.broker.security.asking import Asking
-from tierd.broker.security.guard_topics import cluster_bits
-from tierd.broker.security.guarding import CLUSTER_DENIED, Answer, Fields, Go, Guard
+from tierd.broker.security.asking import RequestAuth
+from tierd.broker.security.guard_topics import cluster_operations
+from tierd.broker.security.guarding import CLUSTER_DENIED, ApiCheck, Fields, Proceed, Response
 from tierd.wire.api import ApiKey
 
 _DENIED: Fields = {"error_code": CLUSTER_DENIED, "error_message": "Cluster authorization failed."}
 
 
-def table() -> dict[ApiKey, Guard]:
+def table() -> dict[ApiKey, ApiCheck]:
     describe, alter = Operation.DESCRIBE, Operation.ALTER
     return {
         ApiKey.DESCRIBE_CLUSTER: describe_cluster,
@@ -38,19 +38,19 @@ def table() -> dict[ApiKey, Guard]:
     }
 
 
-def require_cluster(operation: Operation, denial: Fields) -> Guard:
+def require_cluster(operation: Operation, denial: Fields) -> ApiCheck:
     """Return a check that requires *operation* on the cluster, and otherwise responds with *denial*."""
 
-    async def check(auth: Asking, request: Any, proceed: Go) -> Answer:
+    async def check(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
         return await proceed(request) if auth.cluster(operation) else denial
 
     return check
 
 
-def require_cluster_per_row(operation: Operation, request_field: str, response_field: str) -> Guard:
+def require_cluster_per_row(operation: Operation, request_field: str, response_field: str) -> ApiCheck:
     """Like `require_cluster`, but deny with one row in *response_field* for each row in *request_field*."""
 
-    async def check(auth: Asking, request: Any, proceed: Go) -> Answer:
+    async def check(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
         if auth.cluster(operation):
             return await proceed(request)
         return {response_field: [_DENIED] * len(getattr(request, request_field))}
@@ -58,26 +58,26 @@ def require_cluster_per_row(operation: Operation, request_field: str, response_f
     return check
 
 
-async def allow_all(auth: Asking, request: Any, proceed: Go) -> Answer:
+async def allow_all(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
     return await proceed(request)
 
 
-async def alter_users(auth: Asking, request: Any, proceed: Go) -> Answer:
+async def alter_users(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
     if auth.cluster(Operation.ALTER):
         return await proceed(request)
     users = dict.fromkeys(row.name for row in (*request.deletions, *request.upsertions))
     return {"results": [{"user": user, **_DENIED} for user in users]}
 
 
-async def describe_cluster(auth: Asking, request: Any, proceed: Go) -> Answer:
+async def describe_cluster(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
     """Any client may describe the cluster. Only the authorized operations in the response depend on ACLs."""
     response = await proceed(request)
     if response["error_code"] or not request.include_cluster_authorized_operations:
         return response
-    return {**response, "cluster_authorized_operations": cluster_bits(auth)}
+    return {**response, "cluster_authorized_operations": cluster_operations(auth)}
 
 
-async def alter_replica_log_dirs(auth: Asking, request: Any, proceed: Go) -> Answer:
+async def alter_replica_log_dirs(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
     if auth.cluster(Operation.ALTER):
         return await proceed(request)
     results: dict[str, list[Fields]] = {}
@@ -88,7 +88,7 @@ async def alter_replica_log_dirs(auth: Asking, request: Any, proceed: Go) -> Ans
     return {"results": [{"topic_name": topic, "partitions": rows} for topic, rows in results.items()]}
 
 
-async def elect_leaders(auth: Asking, request: Any, proceed: Go) -> Answer:
+async def elect_leaders(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
     if auth.cluster(Operation.ALTER):
         return await proceed(request)
     denied = {"error_code": CLUSTER_DENIED, "error_message": _DENIED["error_message"]}
@@ -99,7 +99,7 @@ async def elect_leaders(auth: Asking, request: Any, proceed: Go) -> Answer:
     return {"error_code": CLUSTER_DENIED, "replica_election_results": rows}
 
 
-async def alter_reassignments(auth: Asking, request: Any, proceed: Go) -> Answer:
+async def alter_reassignments(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
     if auth.cluster(Operation.ALTER):
         return await proceed(request)
     rows = [
@@ -114,7 +114,7 @@ async def alter_reassignments(auth: Asking, request: Any, proceed: Go) -> Answer
     return {**_DENIED, "responses": rows}
 
 
-async def alter_quotas(auth: Asking, request: Any, proceed: Go) -> Answer:
+async def alter_quotas(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
     if auth.cluster(Operation.ALTER_CONFIGS):
         return await proceed(request)
     entities = [

@@ -2,19 +2,19 @@
 
 from typing import Any
 
-from tierd.broker.operations import OF_GROUP, Operation
-from tierd.broker.security.acls import Kind
-from tierd.broker.security.asking import Asking
+from tierd.broker.operations import GROUP_OPERATION_TYPES, Operation
+from tierd.broker.security.acls import ResourceType
+from tierd.broker.security.asking import RequestAuth
 from tierd.broker.security.guarding import (
     GROUP_DENIED,
     TOPIC_DENIED,
     TRANSACTION_DENIED,
-    Answer,
+    ApiCheck,
     Fields,
-    Go,
-    Guard,
-    changed,
+    Proceed,
+    Response,
     split,
+    with_fields,
 )
 from tierd.wire.api import ApiKey
 from tierd.wire.errors import ErrorCode
@@ -25,7 +25,7 @@ _GROUP_ERROR_VERSION = 2
 _NO_NODE: Fields = {"node_id": -1, "host": "", "port": -1}
 
 
-def table() -> dict[ApiKey, Guard]:
+def table() -> dict[ApiKey, ApiCheck]:
     return {
         ApiKey.FIND_COORDINATOR: find_coordinator,
         ApiKey.JOIN_GROUP: join,
@@ -43,7 +43,7 @@ def table() -> dict[ApiKey, Guard]:
     }
 
 
-async def find_coordinator(auth: Asking, request: Any, proceed: Go) -> Answer:
+async def find_coordinator(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
     kind = getattr(request, "key_type", _GROUP_KEY)
 
     def allowed(key: str) -> bool:
@@ -56,34 +56,34 @@ async def find_coordinator(auth: Asking, request: Any, proceed: Go) -> Answer:
     if auth.header.version < 4:
         return await proceed(request) if allowed(request.key) else denied
     keys, rejected = await split(request.coordinator_keys, allowed)
-    response = await proceed(changed(request, coordinator_keys=tuple(keys)))
+    response = await proceed(with_fields(request, coordinator_keys=tuple(keys)))
     return {**response, "coordinators": [*response["coordinators"], *({"key": key, **denied} for key in rejected)]}
 
 
-def require_group_read(denial: Fields) -> Guard:
-    async def check(auth: Asking, request: Any, proceed: Go) -> Answer:
+def require_group_read(denial: Fields) -> ApiCheck:
+    async def check(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
         return await proceed(request) if auth.group(Operation.READ, request.group_id) else denial
 
     return check
 
 
-async def join(auth: Asking, request: Any, proceed: Go) -> Answer:
+async def join(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
     if auth.group(Operation.READ, request.group_id):
         return await proceed(request)
     name = None if auth.header.version >= 7 else ""
     return {"error_code": GROUP_DENIED, "generation_id": -1, "protocol_name": name}
 
 
-async def commit(auth: Asking, request: Any, proceed: Go) -> Answer:
+async def commit(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
     if not auth.group(Operation.READ, request.group_id):
         return {"topics": [denied_rows(topic, GROUP_DENIED) for topic in request.topics]}
-    return await committed(auth, request, proceed)
+    return await commit_readable_topics(auth, request, proceed)
 
 
-async def committed(auth: Asking, request: Any, proceed: Go) -> Answer:
+async def commit_readable_topics(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
     """Commit only the offsets of topics that the client may read. Also used for TxnOffsetCommit."""
     allowed, rejected = await split(request.topics, lambda topic: auth.topic(Operation.READ, topic.name))
-    response = await proceed(changed(request, topics=tuple(allowed)))
+    response = await proceed(with_fields(request, topics=tuple(allowed)))
     return {**response, "topics": [*response["topics"], *(denied_rows(topic, TOPIC_DENIED) for topic in rejected)]}
 
 
@@ -92,18 +92,18 @@ def denied_rows(topic: Any, error: ErrorCode) -> Fields:
     return {"name": topic.name, "partitions": rows}
 
 
-async def fetch(auth: Asking, request: Any, proceed: Go) -> Answer:
+async def fetch(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
     if auth.header.version < 8:
         if not auth.group(Operation.DESCRIBE, request.group_id):
             visible = _no_offsets(request, GROUP_DENIED)
             return visible if auth.header.version < _GROUP_ERROR_VERSION else {**visible, "topics": ()}
         allowed, rejected = await _split_topics(auth, request.topics)
-        response = await proceed(changed(request, topics=allowed))
+        response = await proceed(with_fields(request, topics=allowed))
         return _filter_topics(auth, response, rejected)
     groups, denied = await split(request.groups, lambda group: auth.group(Operation.DESCRIBE, group.group_id))
     checked = [(group, *await _split_topics(auth, group.topics)) for group in groups]
-    permitted = tuple(changed(group, topics=allowed) for group, allowed, _ in checked)
-    response = await proceed(changed(request, groups=permitted))
+    permitted = tuple(with_fields(group, topics=allowed) for group, allowed, _ in checked)
+    response = await proceed(with_fields(request, groups=permitted))
     rows = [
         _filter_topics(auth, row, rejected) for row, (_, _, rejected) in zip(response["groups"], checked, strict=True)
     ]
@@ -111,7 +111,7 @@ async def fetch(auth: Asking, request: Any, proceed: Go) -> Answer:
     return {**response, "groups": rows}
 
 
-async def _split_topics(auth: Asking, topics: Any) -> tuple[Any, list[Any]]:
+async def _split_topics(auth: RequestAuth, topics: Any) -> tuple[Any, list[Any]]:
     """Split the topics by DESCRIBE permission. None means all topics; the response is then filtered instead."""
     if topics is None:
         return None, []
@@ -119,7 +119,7 @@ async def _split_topics(auth: Asking, topics: Any) -> tuple[Any, list[Any]]:
     return tuple(allowed), rejected
 
 
-def _filter_topics(auth: Asking, response: Answer, rejected: list[Any]) -> Answer:
+def _filter_topics(auth: RequestAuth, response: Response, rejected: list[Any]) -> Response:
     if response["error_code"]:
         return response
     visible = [row for row in response["topics"] if auth.topic(Operation.DESCRIBE, row["name"], quiet=True)]
@@ -144,7 +144,7 @@ def _denied_offsets(topic: Any, error: ErrorCode) -> Fields:
     return {"name": topic.name, "partitions": rows}
 
 
-async def list_groups(auth: Asking, request: Any, proceed: Go) -> Answer:
+async def list_groups(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
     response = await proceed(request)
     if response["error_code"] or auth.cluster(Operation.DESCRIBE, quiet=True):
         return response
@@ -154,36 +154,41 @@ async def list_groups(auth: Asking, request: Any, proceed: Go) -> Answer:
     return {**response, "groups": visible}
 
 
-async def describe(auth: Asking, request: Any, proceed: Go) -> Answer:
+async def describe(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
     allowed, rejected = await split(request.groups, lambda name: auth.group(Operation.DESCRIBE, name))
-    response = await proceed(changed(request, groups=tuple(allowed)))
+    response = await proceed(with_fields(request, groups=tuple(allowed)))
     with_operations = getattr(request, "include_authorized_operations", False)
     visible = [_with_operations(auth, row) if with_operations else row for row in response["groups"]]
     return {**response, "groups": [*({"group_id": name, "error_code": GROUP_DENIED} for name in rejected), *visible]}
 
 
-def _with_operations(auth: Asking, row: Fields) -> Fields:
-    return {**row, "authorized_operations": auth.rights.bits(OF_GROUP, Kind.GROUP, row["group_id"])}
+def _with_operations(auth: RequestAuth, row: Fields) -> Fields:
+    return {
+        **row,
+        "authorized_operations": auth.permissions.operation_bits(
+            GROUP_OPERATION_TYPES, ResourceType.GROUP, row["group_id"]
+        ),
+    }
 
 
-async def delete(auth: Asking, request: Any, proceed: Go) -> Answer:
+async def delete(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
     allowed, rejected = await split(request.groups_names, lambda name: auth.group(Operation.DELETE, name))
-    response = await proceed(changed(request, groups_names=tuple(allowed)))
+    response = await proceed(with_fields(request, groups_names=tuple(allowed)))
     denied = ({"group_id": name, "error_code": GROUP_DENIED} for name in rejected)
     return {**response, "results": [*response["results"], *denied]}
 
 
-async def delete_offsets(auth: Asking, request: Any, proceed: Go) -> Answer:
+async def delete_offsets(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
     if not auth.group(Operation.DELETE, request.group_id):
         return {"error_code": GROUP_DENIED}
     allowed, rejected = await split(request.topics, lambda topic: auth.topic(Operation.READ, topic.name))
-    response = await proceed(changed(request, topics=tuple(allowed)))
+    response = await proceed(with_fields(request, topics=tuple(allowed)))
     if response["error_code"]:
         return response
     return {**response, "topics": [*response["topics"], *(denied_rows(topic, TOPIC_DENIED) for topic in rejected)]}
 
 
-async def heartbeat(auth: Asking, request: Any, proceed: Go) -> Answer:
+async def heartbeat(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
     """A member may subscribe only to topics that it is authorized to describe."""
     if not auth.group(Operation.READ, request.group_id):
         return {"error_code": GROUP_DENIED}
@@ -194,10 +199,10 @@ async def heartbeat(auth: Asking, request: Any, proceed: Go) -> Answer:
     return await proceed(request)
 
 
-async def consumer_describe(auth: Asking, request: Any, proceed: Go) -> Answer:
+async def consumer_describe(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
     """A group is described only if the client is authorized to describe all its assigned topics."""
     allowed, rejected = await split(request.group_ids, lambda name: auth.group(Operation.DESCRIBE, name))
-    response = await proceed(changed(request, group_ids=tuple(allowed)))
+    response = await proceed(with_fields(request, group_ids=tuple(allowed)))
     visible = [_check_assigned_topics(auth, row) for row in response["groups"]]
     if request.include_authorized_operations:
         visible = [row if row["error_code"] else _with_operations(auth, row) for row in visible]
@@ -205,7 +210,7 @@ async def consumer_describe(auth: Asking, request: Any, proceed: Go) -> Answer:
     return {**response, "groups": [*denied, *visible]}
 
 
-def _check_assigned_topics(auth: Asking, row: Fields) -> Fields:
+def _check_assigned_topics(auth: RequestAuth, row: Fields) -> Fields:
     names = {
         topic["topic_name"]
         for member in row.get("members", ())

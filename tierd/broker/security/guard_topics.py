@@ -5,23 +5,23 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from tierd.base.ids import Uuid
-from tierd.broker.operations import OF_CLUSTER, OF_TOPIC, Operation
-from tierd.broker.partitions import Partitions
-from tierd.broker.security.acls import Kind
-from tierd.broker.security.asking import Asking
+from tierd.broker.operations import CLUSTER_OPERATION_TYPES, TOPIC_OPERATION_TYPES, Operation
+from tierd.broker.partitions import PartitionManager
+from tierd.broker.security.acls import ResourceType
+from tierd.broker.security.asking import RequestAuth
 from tierd.broker.security.guarding import (
-    A_TURN,
     CLUSTER_DENIED,
     GROUP_DENIED,
     TOPIC_DENIED,
-    Answer,
+    YIELD_EVERY,
+    ApiCheck,
     Fields,
-    Go,
-    Guard,
-    changed,
+    Proceed,
+    Response,
     split,
+    with_fields,
 )
-from tierd.broker.turns import in_turns
+from tierd.broker.turns import iter_yielding
 from tierd.wire.api import ApiKey
 from tierd.wire.errors import ErrorCode
 
@@ -38,14 +38,14 @@ class _TopicEntry:
     topic_id: None = None
 
 
-class TopicGuards:
+class TopicChecks:
     """The checks that depend on which topics exist."""
 
-    def __init__(self, partitions: Partitions, *, auto_create: bool) -> None:
+    def __init__(self, partitions: PartitionManager, *, auto_create: bool) -> None:
         self._partitions = partitions
         self._auto_create = auto_create
 
-    def table(self) -> dict[ApiKey, Guard]:
+    def table(self) -> dict[ApiKey, ApiCheck]:
         read, describe, delete = Operation.READ, Operation.DESCRIBE, Operation.DELETE
         return {
             ApiKey.METADATA: self.metadata,
@@ -64,20 +64,20 @@ class TopicGuards:
             ),
         }
 
-    async def metadata(self, auth: Asking, request: Any, proceed: Go) -> Answer:
+    async def metadata(self, auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
         version = auth.header.version
         rejected: list[Fields] = []
         all_topics = request.topics is None or (version == 0 and not request.topics)
         permitted = request
         if not all_topics:
             allowed = []
-            async for row in in_turns(request.topics, A_TURN):
+            async for row in iter_yielding(request.topics, YIELD_EVERY):
                 denial = self._metadata_denial(auth, request, row)
                 if denial is None:
                     allowed.append(row)
                 else:
                     rejected.append(denial)
-            permitted = changed(request, topics=tuple(allowed))
+            permitted = with_fields(request, topics=tuple(allowed))
         response = (
             dict(await proceed(permitted))
             if all_topics or version or permitted.topics
@@ -89,15 +89,15 @@ class TopicGuards:
         if getattr(request, "include_topic_authorized_operations", False):
             visible = await _with_operations(auth, visible)
         if getattr(request, "include_cluster_authorized_operations", False):
-            response["cluster_authorized_operations"] = cluster_bits(auth)
+            response["cluster_authorized_operations"] = cluster_operations(auth)
         return {**response, "topics": [*visible, *unique(rejected)]}
 
-    async def _without_topics(self, request: Any, proceed: Go) -> Fields:
+    async def _without_topics(self, request: Any, proceed: Proceed) -> Fields:
         """Return metadata without topics. Version 0 cannot request that, since an empty list means all topics."""
-        response = dict(await proceed(changed(request, topics=(_TopicEntry(""),))))
+        response = dict(await proceed(with_fields(request, topics=(_TopicEntry(""),))))
         return {**response, "topics": []}
 
-    def _metadata_denial(self, auth: Asking, request: Any, row: Any) -> Fields | None:
+    def _metadata_denial(self, auth: RequestAuth, request: Any, row: Any) -> Fields | None:
         topic_id, name = getattr(row, "topic_id", None), row.name
         if topic_id is not None and name is None:
             topic = self._partitions.topic_by_id(Uuid(topic_id.bytes))
@@ -113,7 +113,7 @@ class TopicGuards:
             return None
         return {**_DENIED_TOPIC, "name": name}
 
-    async def describe_topic_partitions(self, auth: Asking, request: Any, proceed: Go) -> Answer:
+    async def describe_topic_partitions(self, auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
         named = [row.name for row in request.topics]
         names = named or [topic.name for topic in self._partitions.topics()]
         quiet = not named
@@ -127,11 +127,11 @@ class TopicGuards:
         if not allowed:
             return {"topics": rows, "next_cursor": None}
         topics = tuple(_TopicEntry(name) for name in allowed)
-        response = await proceed(changed(request, topics=topics, cursor=cursor))
+        response = await proceed(with_fields(request, topics=topics, cursor=cursor))
         visible = await _with_operations(auth, response["topics"])
         return {**response, "topics": [*visible, *rows]}
 
-    async def delete_topics(self, auth: Asking, request: Any, proceed: Go) -> Answer:
+    async def delete_topics(self, auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
         if auth.cluster(Operation.DELETE, quiet=True):
             return await proceed(request)
         if not hasattr(request, "topics"):
@@ -139,17 +139,17 @@ class TopicGuards:
                 request.topic_names, lambda name: self._deletion_denial(auth, name, None) is None
             )
             rows = [self._deletion_denial(auth, name, None) for name in dict.fromkeys(rejected)]
-            permitted = changed(request, topic_names=tuple(names))
+            permitted = with_fields(request, topic_names=tuple(names))
         else:
             topics, denied_topics = await split(
                 request.topics, lambda topic: self._deletion_denial(auth, topic.name, topic.topic_id) is None
             )
             rows = [self._deletion_denial(auth, topic.name, topic.topic_id) for topic in denied_topics]
-            permitted = changed(request, topics=tuple(topics))
+            permitted = with_fields(request, topics=tuple(topics))
         response = await proceed(permitted)
         return {**response, "responses": [*response["responses"], *rows]}
 
-    def _deletion_denial(self, auth: Asking, name: str | None, topic_id: Any) -> Fields | None:
+    def _deletion_denial(self, auth: RequestAuth, name: str | None, topic_id: Any) -> Fields | None:
         denied: Fields = {"name": name, "topic_id": topic_id, "error_code": TOPIC_DENIED, "error_message": None}
         if name is not None and topic_id is not None:
             return None  # the handler rejects this regardless of ACLs
@@ -166,19 +166,28 @@ class TopicGuards:
         return {**denied, "topic_id": None}
 
 
-async def _with_operations(auth: Asking, rows: Iterable[Fields]) -> list[Fields]:
+async def _with_operations(auth: RequestAuth, rows: Iterable[Fields]) -> list[Fields]:
     """Add the authorized operations to each topic, except to unknown topic ids, which have no name."""
     return [
-        {**row, "topic_authorized_operations": auth.rights.bits(OF_TOPIC, Kind.TOPIC, row["name"])}
+        {
+            **row,
+            "topic_authorized_operations": auth.permissions.operation_bits(
+                TOPIC_OPERATION_TYPES, ResourceType.TOPIC, row["name"]
+            ),
+        }
         if row["name"] is not None
         else row
-        async for row in in_turns(rows, A_TURN // len(OF_TOPIC))
+        async for row in iter_yielding(rows, YIELD_EVERY // len(TOPIC_OPERATION_TYPES))
     ]
 
 
-def cluster_bits(auth: Asking) -> int:
+def cluster_operations(auth: RequestAuth) -> int:
     """Return the authorized cluster operations, or none if the client may not describe the cluster."""
-    return auth.rights.bits(OF_CLUSTER, Kind.CLUSTER) if auth.cluster(Operation.DESCRIBE) else 0
+    return (
+        auth.permissions.operation_bits(CLUSTER_OPERATION_TYPES, ResourceType.CLUSTER)
+        if auth.cluster(Operation.DESCRIBE)
+        else 0
+    )
 
 
 def unique(rows: list[Fields]) -> list[Fields]:
@@ -186,12 +195,12 @@ def unique(rows: list[Fields]) -> list[Fields]:
     return list({(row["name"], row["topic_id"]): row for row in rows}.values())
 
 
-async def create_topics(auth: Asking, request: Any, proceed: Go) -> Answer:
+async def create_topics(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
     on_cluster = auth.cluster(Operation.CREATE, quiet=True)
     allowed, rejected = await split(
         request.topics, lambda topic: on_cluster or auth.topic(Operation.CREATE, topic.name)
     )
-    response = await proceed(changed(request, topics=tuple(allowed)))
+    response = await proceed(with_fields(request, topics=tuple(allowed)))
     rows = [_without_config(auth, row) for row in response["topics"]]
     for name in dict.fromkeys(topic.name for topic in rejected):
         rows.append(
@@ -208,7 +217,7 @@ async def create_topics(auth: Asking, request: Any, proceed: Go) -> Answer:
     return {**response, "topics": rows}
 
 
-def _without_config(auth: Asking, row: Fields) -> Fields:
+def _without_config(auth: RequestAuth, row: Fields) -> Fields:
     """Hide the configs of a created topic unless the client is authorized to describe them."""
     if row["error_code"] or auth.topic(Operation.DESCRIBE_CONFIGS, row["name"], quiet=True):
         return row
@@ -216,30 +225,31 @@ def _without_config(auth: Asking, row: Fields) -> Fields:
     return {**row, **hidden}
 
 
-async def create_partitions(auth: Asking, request: Any, proceed: Go) -> Answer:
+async def create_partitions(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
     allowed, rejected = await split(request.topics, lambda topic: auth.topic(Operation.ALTER, topic.name))
-    response = await proceed(changed(request, topics=tuple(allowed)))
+    response = await proceed(with_fields(request, topics=tuple(allowed)))
     names = dict.fromkeys(topic.name for topic in rejected)
     rows = [{"name": name, "error_code": TOPIC_DENIED, "error_message": None} for name in names]
     return {**response, "results": [*response["results"], *rows]}
 
 
-def config_check(operation: Operation, results: str, extra: Fields) -> Guard:
+def config_check(operation: Operation, results: str, extra: Fields) -> ApiCheck:
     """Return a check that authorizes each config resource by its type. *extra* holds more fields of a denial."""
 
-    def error(auth: Asking, kind: int, name: str) -> ErrorCode:
+    def error(auth: RequestAuth, kind: int, name: str) -> ErrorCode:
         if kind == _TOPIC_CONFIG:
             return ErrorCode.NONE if auth.topic(operation, name) else TOPIC_DENIED
         if kind == _GROUP_CONFIG:
             return ErrorCode.NONE if auth.group(operation, name) else GROUP_DENIED
         return ErrorCode.NONE if auth.cluster(operation) else CLUSTER_DENIED
 
-    async def check(auth: Asking, request: Any, proceed: Go) -> Answer:
+    async def check(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
         errors = [
-            error(auth, row.resource_type, row.resource_name) async for row in in_turns(request.resources, A_TURN)
+            error(auth, row.resource_type, row.resource_name)
+            async for row in iter_yielding(request.resources, YIELD_EVERY)
         ]
         checked = list(zip(request.resources, errors, strict=True))
-        response = await proceed(changed(request, resources=tuple(row for row, code in checked if not code)))
+        response = await proceed(with_fields(request, resources=tuple(row for row, code in checked if not code)))
         rows = [
             {
                 "error_code": code,
@@ -266,11 +276,11 @@ def _itself(part: Any) -> int:
     return index
 
 
-async def offset_for_leader_epoch(auth: Asking, request: Any, proceed: Go) -> Answer:
+async def offset_for_leader_epoch(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
     if auth.cluster(Operation.CLUSTER_ACTION, quiet=True):  # the permission that brokers use
         return await proceed(request)
     allowed, rejected = await split(request.topics, lambda row: auth.topic(Operation.DESCRIBE, row.topic))
-    response = await proceed(changed(request, topics=tuple(allowed)))
+    response = await proceed(with_fields(request, topics=tuple(allowed)))
     extra = {"error_code": TOPIC_DENIED, "leader_epoch": -1, "end_offset": -1}
     denied = [
         {"topic": row.topic, "partitions": [{"partition": part.partition, **extra} for part in row.partitions]}
@@ -281,15 +291,15 @@ async def offset_for_leader_epoch(auth: Asking, request: Any, proceed: Go) -> An
 
 def partition_check(
     operation: Operation, index: Callable[[Any], int], extra: Fields, *, rows: str = "partitions"
-) -> Guard:
+) -> ApiCheck:
     """Return a check for an API whose request and response both list partitions under `topics`.
 
     *rows* is the request field that holds the partitions. *extra* holds more fields of a denied partition.
     """
 
-    async def check(auth: Asking, request: Any, proceed: Go) -> Answer:
+    async def check(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
         allowed, rejected = await split(request.topics, lambda topic: auth.topic(operation, topic.name))
-        response = await proceed(changed(request, topics=tuple(allowed)))
+        response = await proceed(with_fields(request, topics=tuple(allowed)))
         denied = [
             {
                 "name": topic.name,

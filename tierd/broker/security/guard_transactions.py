@@ -3,21 +3,21 @@
 from typing import Any
 
 from tierd.broker.operations import Operation
-from tierd.broker.partitions import Partitions
-from tierd.broker.security.acls import Kind
-from tierd.broker.security.asking import Asking
-from tierd.broker.security.guard_groups import committed, denied_rows
+from tierd.broker.partitions import PartitionManager
+from tierd.broker.security.acls import ResourceType
+from tierd.broker.security.asking import RequestAuth
+from tierd.broker.security.guard_groups import commit_readable_topics, denied_rows
 from tierd.broker.security.guarding import (
     CLUSTER_DENIED,
     GROUP_DENIED,
     TOPIC_DENIED,
     TRANSACTION_DENIED,
-    Answer,
+    ApiCheck,
     Fields,
-    Go,
-    Guard,
-    changed,
+    Proceed,
+    Response,
     split,
+    with_fields,
 )
 from tierd.wire.api import ApiKey
 from tierd.wire.errors import ErrorCode
@@ -27,11 +27,11 @@ _BATCHED_VERSION = 4
 _NO_PRODUCER: Fields = {"producer_id": -1, "producer_epoch": -1}
 
 
-class TransactionGuards:
-    def __init__(self, partitions: Partitions) -> None:
+class TransactionChecks:
+    def __init__(self, partitions: PartitionManager) -> None:
         self._partitions = partitions
 
-    def table(self) -> dict[ApiKey, Guard]:
+    def table(self) -> dict[ApiKey, ApiCheck]:
         return {
             ApiKey.INIT_PRODUCER_ID: init,
             ApiKey.ADD_PARTITIONS_TO_TXN: self.add_partitions,
@@ -43,7 +43,7 @@ class TransactionGuards:
             ApiKey.LIST_TRANSACTIONS: list_transactions,
         }
 
-    async def add_partitions(self, auth: Asking, request: Any, proceed: Go) -> Answer:
+    async def add_partitions(self, auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
         if auth.header.version >= _BATCHED_VERSION:
             return await proceed(request) if auth.cluster(Operation.CLUSTER_ACTION) else {"error_code": CLUSTER_DENIED}
         topics = request.v3_and_below_topics
@@ -77,30 +77,30 @@ def _add_partitions_response(errors: Any) -> Fields:
     return {"results_by_topic_v3_and_below": rows}
 
 
-async def init(auth: Asking, request: Any, proceed: Go) -> Answer:
+async def init(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
     """An idempotent producer needs WRITE on any topic, or IDEMPOTENT_WRITE on the cluster."""
     if request.transactional_id is not None:
         if not auth.transaction(Operation.WRITE, request.transactional_id):
             return {"error_code": TRANSACTION_DENIED, **_NO_PRODUCER}
         return await proceed(request)
-    if auth.rights.may_any(Operation.WRITE, Kind.TOPIC) or auth.cluster(Operation.IDEMPOTENT_WRITE):
+    if auth.permissions.may_any(Operation.WRITE, ResourceType.TOPIC) or auth.cluster(Operation.IDEMPOTENT_WRITE):
         return await proceed(request)
     return {"error_code": CLUSTER_DENIED, **_NO_PRODUCER}
 
 
-async def add_offsets(auth: Asking, request: Any, proceed: Go) -> Answer:
+async def add_offsets(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
     if not auth.transaction(Operation.WRITE, request.transactional_id):
         return {"error_code": TRANSACTION_DENIED}
     return await proceed(request) if auth.group(Operation.READ, request.group_id) else {"error_code": GROUP_DENIED}
 
 
-async def end(auth: Asking, request: Any, proceed: Go) -> Answer:
+async def end(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
     if auth.transaction(Operation.WRITE, request.transactional_id):
         return await proceed(request)
     return {"error_code": TRANSACTION_DENIED, **_NO_PRODUCER}
 
 
-async def commit(auth: Asking, request: Any, proceed: Go) -> Answer:
+async def commit(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
     error = ErrorCode.NONE
     if not auth.transaction(Operation.WRITE, request.transactional_id):
         error = TRANSACTION_DENIED
@@ -108,10 +108,10 @@ async def commit(auth: Asking, request: Any, proceed: Go) -> Answer:
         error = GROUP_DENIED
     if error:
         return {"topics": [denied_rows(topic, error) for topic in request.topics]}
-    return await committed(auth, request, proceed)
+    return await commit_readable_topics(auth, request, proceed)
 
 
-async def write_markers(auth: Asking, request: Any, proceed: Go) -> Answer:
+async def write_markers(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
     if auth.cluster(Operation.ALTER, quiet=True) or auth.cluster(Operation.CLUSTER_ACTION):
         return await proceed(request)
     return {"markers": [_denied_marker(marker) for marker in request.markers]}
@@ -130,15 +130,15 @@ def _denied_marker(marker: Any) -> Fields:
     return {"producer_id": marker.producer_id, "topics": topics}
 
 
-async def describe(auth: Asking, request: Any, proceed: Go) -> Answer:
+async def describe(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
     allowed, rejected = await split(request.transactional_ids, lambda name: auth.transaction(Operation.DESCRIBE, name))
-    response = await proceed(changed(request, transactional_ids=tuple(allowed)))
+    response = await proceed(with_fields(request, transactional_ids=tuple(allowed)))
     visible = [_filter_topics(auth, row) for row in response["transaction_states"]]
     denied = [{"transactional_id": name, "error_code": TRANSACTION_DENIED} for name in rejected]
     return {**response, "transaction_states": [*visible, *denied]}
 
 
-def _filter_topics(auth: Asking, row: Fields) -> Fields:
+def _filter_topics(auth: RequestAuth, row: Fields) -> Fields:
     if row["error_code"]:
         return row
     return {
@@ -147,7 +147,7 @@ def _filter_topics(auth: Asking, row: Fields) -> Fields:
     }
 
 
-async def list_transactions(auth: Asking, request: Any, proceed: Go) -> Answer:
+async def list_transactions(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
     response = await proceed(request)
     if response["error_code"]:
         return response

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
 from tierd.broker.operations import Operation
-from tierd.broker.security.acls import EVERYBODY, WILDCARD, Acl, Kind, Pattern, Permission
+from tierd.broker.security.acls import ANY_PRINCIPAL, WILDCARD, AclBinding, PatternType, PermissionType, ResourceType
 
 _IMPLIED = {
     Operation.DESCRIBE: frozenset({Operation.READ, Operation.WRITE, Operation.DELETE, Operation.ALTER}),
@@ -20,20 +20,20 @@ _PROBE_NAME = "hardcode"
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
+class AccessRequest:
     """An operation on a resource by a principal from a host."""
 
     principal: str
     host: str
     operation: Operation
-    kind: Kind
+    kind: ResourceType
     name: str
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class Decision:
     allowed: bool
-    by: Acl | None
+    acl: AclBinding | None
     """The deciding ACL, or None if no ACL applied to the request and the default decided."""
 
 
@@ -41,12 +41,12 @@ class Verdict:
 class _TypeIndex:
     """The ACLs of one resource type, by resource name or prefix."""
 
-    literal: dict[str, list[Acl]] = field(default_factory=lambda: defaultdict(list))
-    prefixed: dict[str, list[Acl]] = field(default_factory=lambda: defaultdict(list))
+    literal: dict[str, list[AclBinding]] = field(default_factory=lambda: defaultdict(list))
+    prefixed: dict[str, list[AclBinding]] = field(default_factory=lambda: defaultdict(list))
     lengths: list[int] = field(default_factory=list)
     """The distinct prefix lengths, in ascending order."""
 
-    def matching(self, name: str) -> Iterator[Acl]:
+    def matching(self, name: str) -> Iterator[AclBinding]:
         """Yield every ACL whose pattern matches the resource name."""
         yield from self.literal.get(name, ())
         if name != WILDCARD:
@@ -57,20 +57,20 @@ class _TypeIndex:
             yield from self.prefixed.get(name[:length], ())
 
 
-class Rules:
+class AclIndex:
     """An immutable, indexed set of ACLs."""
 
-    def __init__(self, acls: Iterable[Acl], *, allow_without: bool) -> None:
+    def __init__(self, acls: Iterable[AclBinding], *, allow_without: bool) -> None:
         """If *allow_without* is set, a resource that has no ACLs at all is open to every client."""
         self._allow_without = allow_without
-        self._by_kind: dict[Kind, _TypeIndex] = defaultdict(_TypeIndex)
+        self._by_kind: dict[ResourceType, _TypeIndex] = defaultdict(_TypeIndex)
         for acl in acls:
             rules = self._by_kind[acl.kind]
-            (rules.literal if acl.pattern is Pattern.LITERAL else rules.prefixed)[acl.name].append(acl)
+            (rules.literal if acl.pattern is PatternType.LITERAL else rules.prefixed)[acl.name].append(acl)
         for rules in self._by_kind.values():
             rules.lengths = sorted({len(prefix) for prefix in rules.prefixed})
 
-    def decide(self, request: Asked) -> Verdict:
+    def decide(self, request: AccessRequest) -> Decision:
         """Evaluate a request. A DENY takes precedence over any ALLOW."""
         allowed, any_rule = None, False
         rules = self._by_kind.get(request.kind)
@@ -78,29 +78,29 @@ class Rules:
             any_rule = True
             if not _applies(acl, request):
                 continue
-            if acl.permission is Permission.DENY:
-                return Verdict(False, acl)
+            if acl.permission is PermissionType.DENY:
+                return Decision(False, acl)
             allowed = allowed or acl
         if allowed is not None:
-            return Verdict(True, allowed)
-        return Verdict(self._allow_without and not any_rule, None)
+            return Decision(True, allowed)
+        return Decision(self._allow_without and not any_rule, None)
 
-    def decide_any(self, principal: str, host: str, operation: Operation, kind: Kind) -> bool:
+    def decide_any(self, principal: str, host: str, operation: Operation, kind: ResourceType) -> bool:
         """Return whether the operation may be allowed on at least one resource of this type.
 
         As in Kafka, if it is allowed on a resource that no ACL names, other DENY ACLs are not considered.
         """
-        if self.decide(Asked(principal, host, operation, kind, _PROBE_NAME)).allowed:
+        if self.decide(AccessRequest(principal, host, operation, kind, _PROBE_NAME)).allowed:
             return True
-        allowed: list[Acl] = []
+        allowed: list[AclBinding] = []
         literal: set[str] = set()
         prefixes: set[str] = set()
         for acl in self._of_type(kind):
             if not _matches_client(acl, principal, host) or acl.operation not in (Operation.ALL, operation):
                 continue
-            if acl.permission is Permission.ALLOW:
+            if acl.permission is PermissionType.ALLOW:
                 allowed.append(acl)
-            elif acl.pattern is Pattern.PREFIXED:
+            elif acl.pattern is PatternType.PREFIXED:
                 prefixes.add(acl.name)
             elif acl.name == WILDCARD:
                 return False
@@ -108,7 +108,7 @@ class Rules:
                 literal.add(acl.name)
         return any(not _is_overridden(acl, literal, prefixes) for acl in allowed)
 
-    def _of_type(self, kind: Kind) -> Iterator[Acl]:
+    def _of_type(self, kind: ResourceType) -> Iterator[AclBinding]:
         rules = self._by_kind.get(kind)
         if rules is not None:
             for by_name in (rules.literal, rules.prefixed):
@@ -116,12 +116,14 @@ class Rules:
                     yield from acls
 
 
-def _matches_client(acl: Acl, principal: str, host: str) -> bool:
-    return acl.principal in (principal, EVERYBODY) and (acl.host in (WILDCARD, host) or acl.host in spellings(host))
+def _matches_client(acl: AclBinding, principal: str, host: str) -> bool:
+    return acl.principal in (principal, ANY_PRINCIPAL) and (
+        acl.host in (WILDCARD, host) or acl.host in address_forms(host)
+    )
 
 
 @functools.lru_cache(10_000)
-def spellings(host: str) -> frozenset[str]:
+def address_forms(host: str) -> frozenset[str]:
     """Return the forms in which an ACL may name the address: as given, compressed, or Java's uncompressed form."""
     try:
         address = ipaddress.ip_address(host.partition("%")[0])
@@ -135,18 +137,18 @@ def spellings(host: str) -> frozenset[str]:
     return frozenset({host, str(address), ":".join(groups)})
 
 
-def _applies(acl: Acl, request: Asked) -> bool:
+def _applies(acl: AclBinding, request: AccessRequest) -> bool:
     if not _matches_client(acl, request.principal, request.host):
         return False
     if acl.operation in (Operation.ALL, request.operation):
         return True
-    return acl.permission is Permission.ALLOW and acl.operation in _IMPLIED.get(request.operation, ())
+    return acl.permission is PermissionType.ALLOW and acl.operation in _IMPLIED.get(request.operation, ())
 
 
-def _is_overridden(acl: Acl, literal: set[str], prefixes: set[str]) -> bool:
+def _is_overridden(acl: AclBinding, literal: set[str], prefixes: set[str]) -> bool:
     """Return whether the denied names and prefixes cover everything that *acl* allows."""
-    if acl.pattern is Pattern.LITERAL and acl.name == WILDCARD:
+    if acl.pattern is PatternType.LITERAL and acl.name == WILDCARD:
         return False
-    if acl.pattern is Pattern.LITERAL and acl.name in literal:
+    if acl.pattern is PatternType.LITERAL and acl.name in literal:
         return True
     return any(acl.name.startswith(prefix) for prefix in prefixes)

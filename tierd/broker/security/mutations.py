@@ -4,9 +4,9 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from tierd.base.ids import Uuid
-from tierd.broker.partitions import Partitions
-from tierd.broker.security.guarding import Answer, Fields, Handler, changed, split
-from tierd.broker.security.quotas import Quotas
+from tierd.broker.partitions import PartitionManager
+from tierd.broker.security.guarding import Fields, Handler, Response, split, with_fields
+from tierd.broker.security.quotas import ClientQuotaManager
 from tierd.wire.api import ApiKey
 from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader
@@ -33,13 +33,13 @@ _NOT_CREATED: Final[Fields] = {
 }
 
 
-class Mutations:
-    def __init__(self, quotas: Quotas, partitions: Partitions, default_partitions: int) -> None:
+class MutationQuota:
+    def __init__(self, quotas: ClientQuotaManager, partitions: PartitionManager, default_partitions: int) -> None:
         self._quotas = quotas
         self._partitions = partitions
         self._default_partitions = default_partitions
 
-    def counted(self, table: Mapping[ApiKey, Handler]) -> dict[ApiKey, Handler]:
+    def wrap(self, table: Mapping[ApiKey, Handler]) -> dict[ApiKey, Handler]:
         """Return the handlers of *table* that create or delete partitions, each wrapped in the quota check."""
         return {
             ApiKey.CREATE_TOPICS: self._with_quota(
@@ -63,17 +63,19 @@ class Mutations:
     def _with_quota(
         self, handler: Handler, partitions: Callable[[Any], int], rows: str, to_error: Callable[[Any], Fields]
     ) -> Handler:
-        async def counted(header: RequestHeader, request: Any) -> Answer:
+        async def counted(header: RequestHeader, request: Any) -> Response:
             if not self._quotas.any or getattr(request, "validate_only", False):
-                response: Answer = await handler(header, request)
+                response: Response = await handler(header, request)
                 return response
             field = "topics" if hasattr(request, "topics") else "topic_names"
             strict = header.version >= STRICT_FROM[header.api_key]
             allowed, throttled = await split(
                 getattr(request, field),
-                lambda row: self._quotas.take(partitions(row), header.session, header.client_id, strict=strict),
+                lambda row: self._quotas.record_mutations(
+                    partitions(row), header.session, header.client_id, strict=strict
+                ),
             )
-            response = await handler(header, changed(request, **{field: tuple(allowed)}))
+            response = await handler(header, with_fields(request, **{field: tuple(allowed)}))
             return {**response, rows: [*response[rows], *map(to_error, throttled)]}
 
         return counted
@@ -81,13 +83,15 @@ class Mutations:
     def _with_auto_create_quota(self, handler: Handler) -> Handler:
         """Charge the topics that a Metadata request created, after the fact."""
 
-        async def counted(header: RequestHeader, request: Any) -> Answer:
+        async def counted(header: RequestHeader, request: Any) -> Response:
             limited = self._quotas.any and request.topics
             absent = {row.name for row in request.topics if self._partitions.topic(row.name) is None} if limited else ()
-            response: Answer = await handler(header, request)
+            response: Response = await handler(header, request)
             for row in response["topics"] if absent else ():
                 if row["name"] in absent and not row["error_code"]:
-                    self._quotas.take(len(row["partitions"]), header.session, header.client_id, strict=False)
+                    self._quotas.record_mutations(
+                        len(row["partitions"]), header.session, header.client_id, strict=False
+                    )
             return response
 
         return counted

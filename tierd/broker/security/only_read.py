@@ -8,10 +8,10 @@ from collections.abc import Mapping
 from typing import Final
 
 from tierd.broker.operations import Operation
-from tierd.broker.security.acls import Kind
-from tierd.broker.security.asking import Asking, Rights
-from tierd.broker.security.guarding import Guard, Handler, with_check
-from tierd.broker.security.matcher import Rules, Verdict
+from tierd.broker.security.acls import ResourceType
+from tierd.broker.security.asking import ClientPermissions, RequestAuth
+from tierd.broker.security.guarding import ApiCheck, Handler, with_check
+from tierd.broker.security.matcher import AclIndex, Decision
 from tierd.wire.api import ApiKey
 from tierd.wire.header import RequestHeader
 
@@ -48,27 +48,27 @@ _MODIFYING: Final = frozenset(
 )
 
 
-def only_read(table: Mapping[ApiKey, Handler], checks: Mapping[ApiKey, Guard]) -> dict[ApiKey, Handler]:
+def with_read_only(table: Mapping[ApiKey, Handler], checks: Mapping[ApiKey, ApiCheck]) -> dict[ApiKey, Handler]:
     """Wrap the handlers that modify topics or report authorized operations, so that they deny all changes."""
     return {**table, **{key: with_check(table[key], checks[key], _auth_for) for key in _CHECKED_APIS if key in table}}
 
 
-def _auth_for(header: RequestHeader) -> Asking:
+def _auth_for(header: RequestHeader) -> RequestAuth:
     """These denials are not caused by an ACL, so they are neither audited nor counted."""
-    return Asking(header, _ReadOnlyPermissions(header), lambda denial: None)
+    return RequestAuth(header, _ReadOnlyPermissions(header), lambda denial: None)
 
 
-class _ReadOnlyPermissions(Rights):
+class _ReadOnlyPermissions(ClientPermissions):
     """Allows every client to read everything and to modify groups only."""
 
     def __init__(self, header: RequestHeader) -> None:
         super().__init__(_NO_RULES, header.session, is_super_user=False)
 
-    def verdict(self, operation: Operation, kind: Kind, name: str) -> Verdict:
-        return Verdict(kind is Kind.GROUP or operation not in _MODIFYING, None)
+    def decide(self, operation: Operation, kind: ResourceType, name: str) -> Decision:
+        return Decision(kind is ResourceType.GROUP or operation not in _MODIFYING, None)
 
-    def may_any(self, operation: Operation, kind: Kind) -> bool:
-        return self.verdict(operation, kind, "").allowed
+    def may_any(self, operation: Operation, kind: ResourceType) -> bool:
+        return self.decide(operation, kind, "").allowed
 
 
-_NO_RULES: Final = Rules((), allow_without=True)
+_NO_RULES: Final = AclIndex((), allow_without=True)

@@ -5,8 +5,8 @@ from typing import Any, Final
 
 from tierd.base.errors import DiskFull, TierdError
 from tierd.broker.handler_types import ControlHandler
-from tierd.broker.security.quota_entities import CLIENT_ID, USER, Entity, entity_problem, value_problem
-from tierd.broker.security.quotas import Change, Quotas, TooManyQuotas
+from tierd.broker.security.quota_entities import CLIENT_ID, USER, Entity, validate_entity, validate_value
+from tierd.broker.security.quotas import Change, ClientQuotaManager, TooManyQuotas
 from tierd.wire.api import ApiKey
 from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader
@@ -25,10 +25,10 @@ class _BadFilter(TierdError):
         self.code = code
 
 
-class QuotaApis:
+class QuotaHandlers:
     """Each method takes a decoded request and returns the fields of its response."""
 
-    def __init__(self, quotas: Quotas) -> None:
+    def __init__(self, quotas: ClientQuotaManager) -> None:
         self._quotas = quotas
 
     def table(self) -> dict[ApiKey, ControlHandler]:
@@ -119,8 +119,8 @@ def _validate_entry(entity: Entity, entry: Any) -> str | None:
     keys = [op.key for op in entry.ops]
     if len(set(keys)) != len(keys):
         return "Duplicate quota key"
-    return entity_problem(entity) or next(
-        (reason for op in entry.ops if not op.remove and (reason := value_problem(op.key, op.value))), None
+    return validate_entity(entity) or next(
+        (reason for op in entry.ops if not op.remove and (reason := validate_value(op.key, op.value))), None
     )
 
 

@@ -10,7 +10,7 @@ USER: Final = "user"
 CLIENT_ID: Final = "client-id"
 
 
-class Key(StrEnum):
+class QuotaType(StrEnum):
     """The quota types. The values are Kafka's names, and are stored in the registry."""
 
     PRODUCED = "producer_byte_rate"
@@ -21,22 +21,22 @@ class Key(StrEnum):
     """Partitions created or deleted per second."""
 
 
-_INTEGER_KEYS: Final = frozenset({Key.PRODUCED, Key.FETCHED})
+_INTEGER_KEYS: Final = frozenset({QuotaType.PRODUCED, QuotaType.FETCHED})
 
 Entity = tuple[tuple[str, str | None], ...]
 """(entity type, name) pairs sorted by type. A name of None is the default entity of that type."""
 Limits = Mapping[Entity, Mapping[str, float]]
 
 
-def text_of(entity: Entity) -> str:
+def encode_entity(entity: Entity) -> str:
     return json.dumps(dict(entity), sort_keys=True, ensure_ascii=False)
 
 
-def entity_of(text: str) -> Entity:
+def decode_entity(text: str) -> Entity:
     return tuple(sorted(json.loads(text).items()))
 
 
-def entity_problem(entity: Entity) -> str | None:
+def validate_entity(entity: Entity) -> str | None:
     """Return Kafka's error message if the entity is invalid, otherwise None."""
     types = [kind for kind, _ in entity]
     if not types:
@@ -51,8 +51,8 @@ def entity_problem(entity: Entity) -> str | None:
     return None
 
 
-def value_problem(key: str, value: float) -> str | None:
-    if key not in list(Key):
+def validate_value(key: str, value: float) -> str | None:
+    if key not in list(QuotaType):
         return f"Invalid configuration key {key}"
     if not value > 0:
         return f"Quota {key} must be greater than 0"
@@ -64,15 +64,15 @@ def value_problem(key: str, value: float) -> str | None:
 
 
 @dataclass(frozen=True, slots=True)
-class Limit:
+class ClientQuota:
     """The quota that applies to a client. Clients with the same *scope* share it."""
 
     per_s: float
-    whose: tuple[str | None, str | None]
+    scope: tuple[str | None, str | None]
     """The (user, client id) whose usage is measured together. None matches any."""
 
 
-def limit_of(limits: Limits, key: Key, user: str, client_id: str) -> Limit | None:
+def resolve_quota(limits: Limits, key: QuotaType, user: str, client_id: str) -> ClientQuota | None:
     """Return the most specific quota that applies to the client, in Kafka's order of precedence."""
     both = user, client_id
     order: tuple[tuple[Entity, tuple[str | None, str | None]], ...] = (
@@ -88,5 +88,5 @@ def limit_of(limits: Limits, key: Key, user: str, client_id: str) -> Limit | Non
     for entity, scope in order:
         per_s = limits.get(entity, {}).get(key)
         if per_s is not None:
-            return Limit(per_s, scope)
+            return ClientQuota(per_s, scope)
     return None

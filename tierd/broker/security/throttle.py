@@ -15,38 +15,38 @@ from typing import Any, Final
 
 from kio.index import load_response_schema
 
-from tierd.broker.connection import Answer, Connection, Serve
+from tierd.broker.connection import Connection, FrameHandler, HandlerResult
 from tierd.broker.counters import Counters
 from tierd.broker.security.mutations import STRICT_FROM
-from tierd.broker.security.quota_entities import Key
-from tierd.broker.security.quotas import Quotas
+from tierd.broker.security.quota_entities import QuotaType
+from tierd.broker.security.quotas import ClientQuotaManager
 from tierd.broker.sending import Reply
-from tierd.broker.slow_disks import SlowDisks
+from tierd.broker.slow_disks import DiskThrottle
 from tierd.wire.api import ApiKey, has_flexible_header, is_flexible, is_served
 from tierd.wire.header import LENGTH_BYTES, RequestHeader, parse_request_header
-from tierd.wire.schema import shapes
+from tierd.wire.schema import field_specs
 
 _I32: Final = struct.Struct(">i")
 _LIMITS: Final = struct.Struct(">ii")  # Fetch: min bytes, max bytes
 _PRODUCE, _FETCH, _API_VERSIONS = int(ApiKey.PRODUCE), int(ApiKey.FETCH), int(ApiKey.API_VERSIONS)
-_BYTE_QUOTAS: Final = {_PRODUCE: Key.PRODUCED, _FETCH: Key.FETCHED}
-_BITS: Final = {Key.PRODUCED: 1, Key.FETCHED: 2, Key.REQUESTS: 4}
+_BYTE_QUOTAS: Final = {_PRODUCE: QuotaType.PRODUCED, _FETCH: QuotaType.FETCHED}
+_BITS: Final = {QuotaType.PRODUCED: 1, QuotaType.FETCHED: 2, QuotaType.REQUESTS: 4}
 _FETCH_WITHOUT_REPLICA = 15
 _ERROR_BYTES: Final = 2
 _PERCENT_OF_A_SECOND: Final = 100.0
 
 
-class Throttle:
+class RequestThrottler:
     """Wraps the request dispatcher. Without quotas or low disk space, it passes requests straight through."""
 
-    def __init__(self, serve: Serve, quotas: Quotas, counters: Counters, slow: SlowDisks) -> None:
+    def __init__(self, serve: FrameHandler, quotas: ClientQuotaManager, counters: Counters, slow: DiskThrottle) -> None:
         self._serve = serve
         self._slow = slow
         self._quotas = quotas
         self._counters = counters
 
-    def __call__(self, frame: memoryview, connection: Connection) -> Answer:
-        if not self._quotas.any and not self._slow.on:
+    def __call__(self, frame: memoryview, connection: Connection) -> HandlerResult:
+        if not self._quotas.any and not self._slow.enabled:
             return self._serve(frame, connection)
         header, position = parse_request_header(frame, connection.session)
         if (owed_ms := self._owed_ms(header, connection)) > 0:
@@ -58,18 +58,18 @@ class Throttle:
         started_s = perf_counter()
         answer = self._serve(frame, connection)
         used.time_s = perf_counter() - started_s
-        used.slow_ms = self._slow.due_ms()
+        used.slow_ms = self._slow.take_delay_ms()
         if answer is None or isinstance(answer, (bytes, list)):
             return self._finish(used, answer)
         return _Timed(answer, used, self._finish)
 
     def _owed_ms(self, header: RequestHeader, connection: Connection) -> int:
         """Return the throttle time left over from the client's other connections. Checked once per quota type."""
-        key = _BYTE_QUOTAS.get(header.api_key, Key.REQUESTS)
+        key = _BYTE_QUOTAS.get(header.api_key, QuotaType.REQUESTS)
         bit = _BITS[key]
-        if connection.swept.held_to & bit or header.api_key == _API_VERSIONS:
+        if connection.sweep_state.quota_flags & bit or header.api_key == _API_VERSIONS:
             return 0
-        connection.swept.held_to |= bit
+        connection.sweep_state.quota_flags |= bit
         return self._quotas.owed_ms(key, header.session, header.client_id)
 
     async def _serve_later(self, owed_ms: int, frame: memoryview, connection: Connection) -> Reply | None:
@@ -85,7 +85,7 @@ class Throttle:
 
     def _cap_fetch_size(self, header: RequestHeader, frame: memoryview, position: int) -> None:
         """Cap a Fetch's max bytes to what the quota windows allow, so that throttling cannot time the client out."""
-        quota_bytes = self._quotas.most(Key.FETCHED, header.session, header.client_id)
+        quota_bytes = self._quotas.max_burst(QuotaType.FETCHED, header.session, header.client_id)
         offset = position + (4 if header.version >= _FETCH_WITHOUT_REPLICA else 8)
         if quota_bytes is None or offset + _LIMITS.size > len(frame):
             return
@@ -98,13 +98,15 @@ class Throttle:
         key, client = header.api_key, (header.session, header.client_id)
         throttle_ms = 0
         if key == _PRODUCE:
-            throttle_ms = max(used.slow_ms, self._quotas.used(Key.PRODUCED, used.received_bytes, *client))
+            throttle_ms = max(used.slow_ms, self._quotas.record(QuotaType.PRODUCED, used.received_bytes, *client))
         elif key == _FETCH and reply is not None:
-            throttle_ms = self._quotas.used(Key.FETCHED, _size_bytes(reply), *client)
+            throttle_ms = self._quotas.record(QuotaType.FETCHED, _size_bytes(reply), *client)
         elif key in STRICT_FROM:
             throttle_ms = self._mutation_throttle_ms(used)
         if key != _API_VERSIONS:
-            throttle_ms = max(throttle_ms, self._quotas.used(Key.REQUESTS, used.time_s * _PERCENT_OF_A_SECOND, *client))
+            throttle_ms = max(
+                throttle_ms, self._quotas.record(QuotaType.REQUESTS, used.time_s * _PERCENT_OF_A_SECOND, *client)
+            )
         if throttle_ms == 0:
             return reply
         self._counters.throttled += 1
@@ -206,7 +208,7 @@ def _throttle_offset(api_key: int, version: int) -> int | None:
         tags = 1 if is_flexible(api_key, version) else 0
         return -_I32.size - tags if version >= 1 else None
     offset = LENGTH_BYTES + _I32.size + (1 if has_flexible_header(api_key, version) else 0)
-    for shape in shapes(load_response_schema(api_key, version)):
+    for shape in field_specs(load_response_schema(api_key, version)):
         if shape.name == "throttle_time":
             return offset
         if shape.kafka_type != "error_code":

@@ -8,7 +8,7 @@ _MAX_THROTTLE_MS: Final = 2**31 - 1
 """The largest throttle time that a response can carry. A tiny quota could produce a larger one."""
 
 
-class Windows:
+class SampledRate:
     """A rate over the last *number* windows of *window_ms* each. A window starts with its first sample."""
 
     __slots__ = ("_kept_ms", "_min_span_ms", "_samples", "_total", "_window_ms")
@@ -52,7 +52,7 @@ class Windows:
                 self._total = 0.0  # discard accumulated rounding errors
 
 
-class Bucket:
+class TokenBucket:
     """A token bucket that can go into debt: any amount may be taken while the balance is not negative."""
 
     __slots__ = ("_tokens", "_updated_ms")

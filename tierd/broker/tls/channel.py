@@ -9,9 +9,9 @@ import ssl
 from contextlib import suppress
 from typing import Final
 
-from tierd.broker.receiving import Got, Incoming
-from tierd.broker.room import Room, Who
-from tierd.broker.sending import WINDOW_BYTES, Outgoing, Pumped, ReadFailed, SpanCutShort, resident_until
+from tierd.broker.receiving import Receiver, ReceiveResult
+from tierd.broker.room import Owner, RequestMemoryPool
+from tierd.broker.sending import WINDOW_BYTES, ReadFailed, Sender, SendResult, SpanTruncated, resident_until
 from tierd.storage.view import FileSpan
 
 RECORD_BYTES: Final = 16 * 1024
@@ -55,46 +55,50 @@ class TlsSocket:
         self.tls.close()
 
 
-class TlsIncoming(Incoming[Who]):
+class TlsIncoming(Receiver[Owner]):
     """The receive side of a TLS connection. Event loop thread only."""
 
     __slots__ = ("_tls",)
 
-    def __init__(self, sock: ssl.SSLSocket, max_frame_bytes: int, room: Room[Who], who: Who) -> None:
+    def __init__(self, sock: ssl.SSLSocket, max_frame_bytes: int, room: RequestMemoryPool[Owner], who: Owner) -> None:
         super().__init__(sock, max_frame_bytes, room, who)
         self._tls = sock
 
     @property
-    def hidden(self) -> bool:  # type: ignore[override]
+    def has_buffered_input(self) -> bool:  # type: ignore[override]
         """Whether OpenSSL holds decrypted bytes, for which the socket will not become readable."""
         return self._tls.pending() > 0
 
-    def receive(self) -> Got:
+    def receive(self) -> ReceiveResult:
         frames = self.frames
         if frames.wanted_bytes > self._capacity and not self._may_grow():
-            return Got.END if self.peer_left(waits_for_answer=False) else Got.NO_ROOM
+            return ReceiveResult.END if self.has_peer_closed(waits_for_answer=False) else ReceiveResult.NO_MEMORY
         space = frames.space()
         filled, end = self._fill(space)
         if filled == 0:
-            return end or Got.NOTHING
+            return end or ReceiveResult.NOTHING
         self.received_bytes += filled
         frames.received(filled)
-        return Got.SOME if end is not None or (filled < len(space) and not self.hidden) else Got.FULL
+        return (
+            ReceiveResult.SOME
+            if end is not None or (filled < len(space) and not self.has_buffered_input)
+            else ReceiveResult.FULL
+        )
 
-    def _fill(self, space: memoryview) -> tuple[int, Got | None]:
+    def _fill(self, space: memoryview) -> tuple[int, ReceiveResult | None]:
         """Read records into *space*. Return the byte count, and the condition that stopped reading, if any."""
         filled = 0
         for _ in range(RECORDS_AT_ONCE):
             try:
                 count = self._tls.recv_into(space[filled:])
             except ssl.SSLWantReadError:
-                return filled, Got.NOTHING
+                return filled, ReceiveResult.NOTHING
             except ssl.SSLWantWriteError:
-                return filled, Got.MUST_SEND
+                return filled, ReceiveResult.MUST_SEND
             except OSError:
-                return filled, Got.END
+                return filled, ReceiveResult.END
             if count == 0:
-                return filled, Got.END
+                return filled, ReceiveResult.END
             filled += count
             # Some clients send a record per message. Checking for more is cheaper than another event or a failed read.
             if filled == len(space) or (count < RECORD_BYTES and self.unread_bytes == 0):
@@ -113,7 +117,7 @@ class TlsIncoming(Incoming[Who]):
         return False
 
 
-class TlsOutgoing(Outgoing):
+class TlsOutgoing(Sender):
     """The send side of a TLS connection. Event loop thread only."""
 
     __slots__ = ()
@@ -121,31 +125,31 @@ class TlsOutgoing(Outgoing):
     turn_bytes = 1024 * 1024
     """Encryption is slower than `sendfile`; this many bytes take about as long as one plaintext turn."""
 
-    def _send_span(self, span: FileSpan) -> Pumped:
+    def _send_span(self, span: FileSpan) -> SendResult:
         if self._stop == 0:
             self._position = self._warm = span.position
             self._stop = span.position + span.length
         while self._position < self._stop:
             # OpenSSL forbids a retry shorter than the failed write, so yield only here and never shrink the window.
             if self.sent_bytes >= self._turn_stop:
-                return Pumped.FULL
+                return SendResult.FULL
             if self._position >= self._warm:
                 self._warm = resident_until(span.fd, self._position, min(self._stop, self._position + WINDOW_BYTES))
                 if self._position >= self._warm:
-                    return Pumped.COLD
+                    return SendResult.COLD
             buffer = _SCRATCH[: self._warm - self._position]
             try:
                 count = os.preadv(span.fd, [buffer], self._position)
             except OSError as error:
                 raise ReadFailed(error, span.fd) from error
             if count == 0:
-                raise SpanCutShort(
+                raise SpanTruncated(
                     f"file ends at or before byte {self._position}, but the range to send ends at {self._stop}"
                 )
             sent = self._sock.send(buffer[:count])
             self._position += sent
             self.sent_bytes += sent
             if sent < count:
-                return Pumped.FULL
+                return SendResult.FULL
         self._stop = 0
-        return Pumped.DONE
+        return SendResult.DONE

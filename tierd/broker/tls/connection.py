@@ -10,4 +10,4 @@ class TlsConnection(Connection):
     __slots__ = ()
 
     def _sides(self, sock: TlsSocket, max_frame_bytes: int) -> "tuple[TlsIncoming[Connection], TlsOutgoing]":
-        return TlsIncoming(sock.tls, max_frame_bytes, self._host.room, self), TlsOutgoing(sock)
+        return TlsIncoming(sock.tls, max_frame_bytes, self._host.memory_pool, self), TlsOutgoing(sock)

@@ -12,11 +12,11 @@ from tierd.config.principal_rules import parse_rules
 _VERIFY: Final = {"none": ssl.CERT_NONE, "requested": ssl.CERT_OPTIONAL, "required": ssl.CERT_REQUIRED}
 
 
-class BadCertificates(TierdError):
+class CertificateError(TierdError):
     """The certificate, key or CA file is unreadable or invalid."""
 
 
-class TlsSide:
+class TlsListenerConfig:
     """Holds the `context` for new connections. Open connections keep the one that they started with."""
 
     def __init__(self, settings: Tls, *, names: bool = True) -> None:
@@ -29,7 +29,7 @@ class TlsSide:
         self._rules = parse_rules(settings.mapping_rules)
         try:
             self.renew()
-        except BadCertificates as error:
+        except CertificateError as error:
             raise StartRefused(f"cannot enable TLS: {error}") from error
 
     @property
@@ -43,7 +43,7 @@ class TlsSide:
         try:
             self.context, self.expires_ms = make_context(self._settings), _expires_ms(self._settings)
         except (OSError, ValueError) as error:  # a file was removed or replaced while being read
-            raise BadCertificates(f"{self._settings.certificate}: {error}") from error
+            raise CertificateError(f"{self._settings.certificate}: {error}") from error
 
     def principal(self, sock: ssl.SSLSocket) -> Principal:
         """Return the principal of the client's certificate. May raise PrincipalMappingError."""
@@ -66,10 +66,10 @@ def make_context(settings: Tls) -> ssl.SSLContext:
         if settings.ca is not None:
             context.load_verify_locations(cafile=str(settings.ca))
     except ssl.SSLError as error:
-        raise BadCertificates(_diagnose(settings)) from error
+        raise CertificateError(_diagnose(settings)) from error
     except OSError as error:
         files = f"{settings.certificate}, {settings.key} or {settings.ca}"
-        raise BadCertificates(f"{error.filename or files}: {error.strerror}") from error
+        raise CertificateError(f"{error.filename or files}: {error.strerror}") from error
     return context
 
 

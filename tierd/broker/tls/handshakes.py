@@ -12,12 +12,12 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from tierd.base.logs import Doubling
+from tierd.base.logs import FailureLogThrottle
 from tierd.base.session import Principal
-from tierd.broker.refusals import Refusals
-from tierd.broker.tls.contexts import TlsSide
+from tierd.broker.refusals import RejectionLog
+from tierd.broker.tls.contexts import TlsListenerConfig
 
-HANDSHAKE_MS: Final = 10_000
+HANDSHAKE_TIMEOUT_MS: Final = 10_000
 """A connection that has not completed its handshake in this time is closed."""
 
 
@@ -26,20 +26,20 @@ class Handshake:
     """A handshake in progress."""
 
     sock: ssl.SSLSocket
-    config: TlsSide
+    config: TlsListenerConfig
     peer: str
     started_ms: int
     done: Callable[[ssl.SSLSocket, Principal], None]
 
 
-class Handshakes:
+class HandshakeRunner:
     """Runs handshakes, and owns each socket until it is passed to `done`. Event loop thread only."""
 
-    def __init__(self, failed: Callable[[str, OSError | ValueError, int | None], None], refusals: Refusals) -> None:
+    def __init__(self, failed: Callable[[str, OSError | ValueError, int | None], None], refusals: RejectionLog) -> None:
         """*failed* gets each failure's peer and error, and the repeat count if this occurrence is to be logged."""
         self._failed = failed
         self._refusals = refusals
-        self._failures = Doubling()  # failing clients retry many times a second
+        self._failures = FailureLogThrottle()  # failing clients retry many times a second
         self._loop: asyncio.AbstractEventLoop
         self._open: dict[Handshake, None] = {}
         self._ready: deque[Handshake] = deque()
@@ -50,7 +50,7 @@ class Handshakes:
     def begin(
         self,
         sock: socket.socket,
-        config: TlsSide,
+        config: TlsListenerConfig,
         peer: str,
         now_ms: int,
         done: Callable[[ssl.SSLSocket, Principal], None],
@@ -69,9 +69,11 @@ class Handshakes:
 
     def sweep(self, now_ms: int) -> None:
         """Close the connections whose handshake has timed out."""
-        for handshake in [handshake for handshake in self._open if now_ms - handshake.started_ms > HANDSHAKE_MS]:
+        for handshake in [
+            handshake for handshake in self._open if now_ms - handshake.started_ms > HANDSHAKE_TIMEOUT_MS
+        ]:
             self._abort(handshake)
-            self._report_failure(handshake.peer, TimeoutError(f"timed out after {HANDSHAKE_MS // 1000} s"))
+            self._report_failure(handshake.peer, TimeoutError(f"timed out after {HANDSHAKE_TIMEOUT_MS // 1000} s"))
 
     def close(self) -> None:
         for handshake in list(self._open):
@@ -115,20 +117,20 @@ class Handshakes:
         handshake.sock.close()
 
     def _report_failure(self, peer: str, error: OSError | ValueError) -> None:
-        times = self._failures.failed((peer.rpartition(":")[0], why(error)))
+        times = self._failures.failed((peer.rpartition(":")[0], describe_failure(error)))
         self._failed(peer, error, times)
         if times is not None:
             event = "TLS handshake failed, connection closed"
-            self._refusals.say(logging.WARNING, event, peer=peer, why=why(error), times=times)
+            self._refusals.log(logging.WARNING, event, peer=peer, why=describe_failure(error), times=times)
 
 
-def of_certificate(error: OSError | ValueError) -> bool:
+def is_certificate_error(error: OSError | ValueError) -> bool:
     """Return whether the handshake failed because the client's certificate was missing or invalid."""
     invalid = isinstance(error, ssl.SSLCertVerificationError)
     return invalid or (isinstance(error, ssl.SSLError) and error.reason == "PEER_DID_NOT_RETURN_A_CERTIFICATE")
 
 
-def why(error: OSError | ValueError) -> str:
+def describe_failure(error: OSError | ValueError) -> str:
     """Describe a handshake failure in terms that help to fix the client's configuration."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"the client's certificate was rejected: {error.verify_message}"

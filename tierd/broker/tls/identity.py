@@ -7,7 +7,7 @@ from cryptography import x509
 from cryptography.x509.name import NameAttribute
 
 from tierd.base.session import USER, Principal
-from tierd.config.principal_rules import Rule, mapped
+from tierd.config.principal_rules import MappingRule, map_principal
 
 _KEYWORDS: Final = {
     "2.5.4.3": "CN",
@@ -23,16 +23,16 @@ _KEYWORDS: Final = {
 _ESCAPED: Final = frozenset(',=+<>#;"\\')
 
 
-class NoName(ValueError):
+class PrincipalMappingError(ValueError):
     """ssl.principal.mapping.rules yield no user name for the certificate."""
 
 
-def principal_of(certificate: bytes, rules: Sequence[Rule]) -> Principal:
+def principal_of(certificate: bytes, rules: Sequence[MappingRule]) -> Principal:
     """Return the principal of a DER *certificate*. May raise PrincipalMappingError."""
     name = distinguished_name(x509.load_der_x509_certificate(certificate).subject)
-    user = mapped(rules, name)
+    user = map_principal(rules, name)
     if not user:
-        raise NoName(f"ssl.principal.mapping.rules yield no user name for {name}")
+        raise PrincipalMappingError(f"ssl.principal.mapping.rules yield no user name for {name}")
     return Principal(USER, user)
 
 

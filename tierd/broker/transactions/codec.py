@@ -18,10 +18,19 @@ from typing import Final
 
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import TopicPartition
-from tierd.broker.transactions.model import State, Transaction
+from tierd.broker.transactions.model import State, TransactionMetadata
 from tierd.wire.errors import BadFrame
-from tierd.wire.primitives import I16, I32, compact_string, named, read_compact_string, read_string, string, uvarint
-from tierd.wire.schema import Input
+from tierd.wire.primitives import (
+    I16,
+    I32,
+    compact_string,
+    read_compact_string,
+    read_string,
+    require_non_null,
+    string,
+    uvarint,
+)
+from tierd.wire.schema import DecodeCursor
 
 _HEAD: Final = struct.Struct(">hqhib")  # version, producer id, epoch, timeout, state
 _TIMES: Final = struct.Struct(">qq")
@@ -40,12 +49,12 @@ def decode_key(raw: bytes, where: str) -> str | None:
     """Return the transactional id, or None for other record types. Raise CorruptFile if the key is malformed."""
     try:
         (version,) = I16.unpack_from(raw, 0)
-        return named(read_string(memoryview(raw), 2)[0], "transactional id") if version == _KEY else None
+        return require_non_null(read_string(memoryview(raw), 2)[0], "transactional id") if version == _KEY else None
     except (struct.error, IndexError, UnicodeDecodeError, BadFrame) as error:
         raise CorruptFile(where, 0, f"cannot decode transaction key: {error}") from error
 
 
-def encode_transaction(txn: Transaction, *, legacy: bool = False) -> bytes:
+def encode_transaction(txn: TransactionMetadata, *, legacy: bool = False) -> bytes:
     """*legacy* selects version 0 unless a tagged field is needed. Kafka before 3.5 cannot load a later version."""
     if legacy and txn.previous_producer_id == txn.producer_id:
         txn = replace(txn, previous_producer_id=None)  # it matters only after the producer id has changed
@@ -57,7 +66,7 @@ def encode_transaction(txn: Transaction, *, legacy: bool = False) -> bytes:
     return head + _partitions(txn, compact=compact) + times + (tags if compact else b"")
 
 
-def _partitions(txn: Transaction, *, compact: bool) -> bytes:
+def _partitions(txn: TransactionMetadata, *, compact: bool) -> bytes:
     def length(count: int) -> bytes:
         return uvarint(count + 1) if compact else I32.pack(count)
 
@@ -74,7 +83,7 @@ def _partitions(txn: Transaction, *, compact: bool) -> bytes:
     return length(len(rows)) + b"".join(rows)
 
 
-def _tags(txn: Transaction) -> bytes:
+def _tags(txn: TransactionMetadata) -> bytes:
     tags: list[tuple[int, bytes]] = []
     if txn.previous_producer_id is not None:
         tags.append((_PREVIOUS_ID, _I64.pack(txn.previous_producer_id)))
@@ -85,17 +94,17 @@ def _tags(txn: Transaction) -> bytes:
     return uvarint(len(tags)) + b"".join(uvarint(tag) + uvarint(len(value)) + value for tag, value in tags)
 
 
-def decode_transaction(raw: bytes, where: str) -> Transaction:
+def decode_transaction(raw: bytes, where: str) -> TransactionMetadata:
     """Raise CorruptFile if the value is malformed or has an unknown version, so that none is silently lost."""
     try:
         version, producer_id, epoch, timeout_ms, state = _HEAD.unpack_from(raw, 0)
         if not 0 <= version <= _NEWEST:
             raise BadFrame(f"unsupported version {version}")
-        source = Input(memoryview(raw), _HEAD.size)
+        source = DecodeCursor(memoryview(raw), _HEAD.size)
         partitions = frozenset(_read_partitions(source, compact=version >= 1))
         changed_ms, started_ms = _TIMES.unpack(source.take(_TIMES.size))
         tags = _read_tags(source) if version >= 1 else {}
-        return Transaction(
+        return TransactionMetadata(
             producer_id=producer_id,
             producer_epoch=epoch,
             timeout_ms=timeout_ms,
@@ -111,23 +120,23 @@ def decode_transaction(raw: bytes, where: str) -> Transaction:
         raise CorruptFile(where, 0, f"cannot decode transaction metadata: {error}") from error
 
 
-def _read_partitions(source: Input, *, compact: bool) -> Iterable[TopicPartition]:
+def _read_partitions(source: DecodeCursor, *, compact: bool) -> Iterable[TopicPartition]:
     for _ in range(_length(source, compact=compact)):
         read = read_compact_string if compact else read_string
         topic, source.position = read(source.frame, source.position)
         for _ in range(_length(source, compact=compact)):
-            yield TopicPartition(named(topic, "topic"), I32.unpack(source.take(4))[0])
+            yield TopicPartition(require_non_null(topic, "topic"), I32.unpack(source.take(4))[0])
         if compact:
             _read_tags(source)
 
 
-def _length(source: Input, *, compact: bool) -> int:
+def _length(source: DecodeCursor, *, compact: bool) -> int:
     """Read an array length. A null array counts as empty."""
     raw: int = source.uvarint() - 1 if compact else I32.unpack(source.take(4))[0]
     return max(source.count(raw), 0)
 
 
-def _read_tags(source: Input) -> dict[int, bytes]:
+def _read_tags(source: DecodeCursor) -> dict[int, bytes]:
     return {source.uvarint(): bytes(source.take(source.uvarint())) for _ in range(source.uvarint())}
 
 

@@ -42,7 +42,7 @@ _RULES: Final[Mapping[ApiKey, tuple[_Rule, ...]]] = {
 }
 
 
-def told(code: ErrorCode, api: ApiKey, version: int) -> ErrorCode:
+def translate_error(code: ErrorCode, api: ApiKey, version: int) -> ErrorCode:
     """Return the code that a client of this API version receives for *code*."""
     rules = _RULES.get(api, ())
     return next((replacement for original, below, replacement in rules if code is original and version < below), code)

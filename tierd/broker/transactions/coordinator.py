@@ -13,12 +13,12 @@ from typing import Any, Final
 from tierd.base.backoff import Backoff
 from tierd.base.clock import Clock
 from tierd.base.ids import TopicPartition
-from tierd.base.logs import Doubling
+from tierd.base.logs import FailureLogThrottle
 from tierd.broker.transactions import machine
-from tierd.broker.transactions.machine import TV2, FreshId, Producer, Refused
-from tierd.broker.transactions.model import State, Transaction
-from tierd.broker.transactions.ports import Marker, Markers, Question, StateLog
-from tierd.broker.transactions.store import Entry, Store, TryAgain
+from tierd.broker.transactions.machine import TV2, Producer, ProducerIdSource, TransactionError
+from tierd.broker.transactions.model import State, TransactionMetadata
+from tierd.broker.transactions.ports import Marker, MarkerChannel, StateLog, VerificationQuery
+from tierd.broker.transactions.store import Entry, StateLogUnavailable, TransactionStore
 from tierd.wire.errors import ErrorCode
 
 log = logging.getLogger(__name__)
@@ -39,7 +39,7 @@ _FINAL_CODES: Final = frozenset(
 
 
 @dataclass(frozen=True, slots=True)
-class Limits:
+class TransactionLimits:
     """transaction.max.timeout.ms, transactional.id.expiration.ms and tierd.transactions.memory.bytes."""
 
     max_timeout_ms: int = 900_000
@@ -47,19 +47,19 @@ class Limits:
     memory_bytes: int = 128 * 1024 * 1024
 
 
-class Transactions:
+class TransactionCoordinator:
     """Coordinates all transactional ids, and implements `TransactionVerifier`. Event loop thread only."""
 
     def __init__(
         self,
         state: StateLog,
-        markers: Markers,
+        markers: MarkerChannel,
         clock: Clock,
-        fresh_id: FreshId,
+        fresh_id: ProducerIdSource,
         *,
         epoch: Callable[[], int],
         on_disk: Callable[[TopicPartition], bool],
-        limits: Limits | None = None,
+        limits: TransactionLimits | None = None,
         broken: Callable[[BaseException], None],
         legacy_values: bool = False,
     ) -> None:
@@ -67,8 +67,8 @@ class Transactions:
 
         See `TransactionStore` for *on_disk*. *legacy_values* selects records that a ZooKeeper-mode Kafka can load.
         """
-        self.limits = limits or Limits()
-        self._store = Store(
+        self.limits = limits or TransactionLimits()
+        self._store = TransactionStore(
             state,
             clock,
             memory_bytes=self.limits.memory_bytes,
@@ -82,7 +82,7 @@ class Transactions:
         self._fresh_id = fresh_id
         self._epoch = epoch
         self._ongoing: dict[Entry, None] = {}
-        self._failures = Doubling()
+        self._failures = FailureLogThrottle()
         self._stopped = asyncio.Event()
         self._woken = asyncio.Event()
         self._expiry_due_ms = 0
@@ -98,11 +98,11 @@ class Transactions:
         value = await self._store.change(
             transactional_id, lambda old, now: machine.init(old, producer, timeout_ms, self._fresh_id, now)
         )
-        if value.deciding:
-            raise Refused(
+        if value.is_prepared:
+            raise TransactionError(
                 ErrorCode.CONCURRENT_TRANSACTIONS, "the transaction of the previous producer is being aborted"
             )
-        return value.told
+        return value.client_identity
 
     async def add(
         self, transactional_id: str, producer: Producer, partitions: Iterable[TopicPartition], *, version: int
@@ -114,16 +114,16 @@ class Transactions:
     async def end(self, transactional_id: str, producer: Producer, *, commit: bool, version: int) -> tuple[int, int]:
         """Commit or abort, and return the producer id and epoch to use next. May raise TransactionError."""
 
-        def decide(old: Transaction | None, now_ms: int) -> Transaction:
+        def decide(old: TransactionMetadata | None, now_ms: int) -> TransactionMetadata:
             return machine.end(old, producer, commit=commit, version=version, fresh_id=self._fresh_id, now_ms=now_ms)
 
         value = await self._store.change(transactional_id, decide)
         entry = self._store.entries.get(transactional_id)
-        if entry is not None and entry.ending is not None:
-            await asyncio.wait({entry.ending}, timeout=MARKERS_WAIT_S)
-        return value.told
+        if entry is not None and entry.marker_task is not None:
+            await asyncio.wait({entry.marker_task}, timeout=MARKERS_WAIT_S)
+        return value.client_identity
 
-    def covers(self, query: Question) -> bool:
+    def covers(self, query: VerificationQuery) -> bool:
         entry = self._store.entries.get(query.transactional_id)
         value = None if entry is None else entry.value
         return (
@@ -133,7 +133,7 @@ class Transactions:
             and value.partitions.issuperset(query.partitions)
         )
 
-    async def verify(self, query: Question, *, add: bool) -> Mapping[TopicPartition, ErrorCode]:
+    async def verify(self, query: VerificationQuery, *, add: bool) -> Mapping[TopicPartition, ErrorCode]:
         transactional_id, producer_id, producer_epoch, partitions = query
         producer, requested = Producer(producer_id, producer_epoch), frozenset(partitions)
         try:
@@ -141,40 +141,42 @@ class Transactions:
                 missing = machine.verify(await self.describe(transactional_id), producer, requested)
                 return dict.fromkeys(missing, ErrorCode.TRANSACTION_ABORTABLE)
             await self.add(transactional_id, producer, requested, version=TV2)
-        except Refused as error:
+        except TransactionError as error:
             return dict.fromkeys(requested, error.code)
         # The transaction may have timed out while the change was being written.
         return {} if self.covers(query) else dict.fromkeys(requested, ErrorCode.CONCURRENT_TRANSACTIONS)
 
-    async def describe(self, transactional_id: str) -> Transaction | None:
+    async def describe(self, transactional_id: str) -> TransactionMetadata | None:
         """Return the metadata of a transactional id, if it exists. May raise TransactionError."""
         return await self._store.find(transactional_id)
 
-    async def listed(self) -> dict[str, Transaction]:
+    async def list_all(self) -> dict[str, TransactionMetadata]:
         """Return the metadata of all transactional ids. Raise TransactionError if a partition cannot be loaded."""
         await self._store.load_all()
         return {entry.id: entry.value for entry in self._store.entries.values() if entry.value is not None}
 
     # completing transactions
 
-    def _on_changed(self, entry: Entry, value: Transaction) -> None:
+    def _on_changed(self, entry: Entry, value: TransactionMetadata) -> None:
         if value.state is State.ONGOING:
             self._ongoing[entry] = None
             self._woken.set()
         else:
             self._ongoing.pop(entry, None)
-        if value.deciding:
-            entry.ending = self._store.own(self._finish(entry.id, value))
+        if value.is_prepared:
+            entry.marker_task = self._store.spawn(self._finish(entry.id, value))
 
-    async def _finish(self, transactional_id: str, value: Transaction) -> None:
+    async def _finish(self, transactional_id: str, value: TransactionMetadata) -> None:
         remaining = set(value.partitions)
 
         async def write_markers() -> None:
-            marker = Marker(value.producer_id, value.producer_epoch, self._epoch(), value.commits, decided=True)
+            marker = Marker(
+                value.producer_id, value.producer_epoch, self._epoch(), value.is_commit, from_local_coordinator=True
+            )
             results = await self._markers.write(marker, sorted(remaining))
             remaining.difference_update(tp for tp, code in results.items() if code in _FINAL_CODES)
             if remaining:
-                raise TryAgain(", ".join(f"{tp}: {results[tp].name}" for tp in sorted(remaining)))
+                raise StateLogUnavailable(", ".join(f"{tp}: {results[tp].name}" for tp in sorted(remaining)))
 
         async def complete() -> None:
             await self._store.change(transactional_id, lambda _, now_ms: machine.complete(value, now_ms))
@@ -188,7 +190,7 @@ class Transactions:
         while not self._stopped.is_set():
             try:
                 await step()
-            except Refused as error:
+            except TransactionError as error:
                 self._warn("cannot complete transaction, will retry", transactional_id, error)
             else:
                 self._failures.well(transactional_id)
@@ -211,7 +213,7 @@ class Transactions:
         """Return False if a partition could not be loaded. The store limits the rate of retries."""
         try:
             await self._store.load_all()
-        except TryAgain:  # the store has logged the error
+        except StateLogUnavailable:  # the store has logged the error
             return False
         return True
 
@@ -219,33 +221,33 @@ class Transactions:
         """Abort timed-out transactions and remove expired transactional ids."""
         now_ms = self._clock.now_ms()
         timed_out_entries = [
-            entry for entry in self._ongoing if entry.value is not None and machine.timed_out(entry.value, now_ms)
+            entry for entry in self._ongoing if entry.value is not None and machine.is_timed_out(entry.value, now_ms)
         ]
         for entry in timed_out_entries:
             await self._abort_timed_out(entry.id)
         if self._clock.monotonic_ms() >= self._expiry_due_ms:
             self._expiry_due_ms = self._clock.monotonic_ms() + EXPIRY_MS
-            self._store.forget([entry for entry in self._store.entries.values() if self._is_expired(entry, now_ms)])
+            self._store.remove([entry for entry in self._store.entries.values() if self._is_expired(entry, now_ms)])
 
     def _is_expired(self, entry: Entry, now_ms: int) -> bool:
         if entry.value is None or entry.lock.locked():
             return False
-        return machine.expired(entry.value, now_ms, self.limits.unused_ms)
+        return machine.is_expired(entry.value, now_ms, self.limits.unused_ms)
 
     async def _abort_timed_out(self, transactional_id: str) -> None:
-        def decide(old: Transaction | None, now_ms: int) -> Transaction:
+        def decide(old: TransactionMetadata | None, now_ms: int) -> TransactionMetadata:
             assert old is not None
-            return machine.fence(old, now_ms) if machine.timed_out(old, now_ms) else old
+            return machine.fence(old, now_ms) if machine.is_timed_out(old, now_ms) else old
 
         try:
             value = await self._store.change(transactional_id, decide)
-        except TryAgain as error:
+        except StateLogUnavailable as error:
             self._warn("cannot abort timed-out transaction", transactional_id, error)
             return
-        if value.deciding:
+        if value.is_prepared:
             log.warning("transaction timed out and was aborted", extra={"transactional_id": transactional_id})
 
-    def _warn(self, event: str, transactional_id: str, error: Refused) -> None:
+    def _warn(self, event: str, transactional_id: str, error: TransactionError) -> None:
         """Log a failure of a retried operation each time its count doubles."""
         if (times := self._failures.failed(transactional_id)) is not None:
             log.warning(event, extra={"transactional_id": transactional_id, "why": str(error), "times": times})

@@ -7,13 +7,13 @@ from typing import Any, Final
 
 from tierd.base.errors import DiskFull
 from tierd.base.ids import NO_ID, TopicPartition
-from tierd.broker.groups.ports import OFFSETS_TOPIC, Fields, Handler, Topics
+from tierd.broker.groups.ports import OFFSETS_TOPIC, Fields, Handler, TopicLookup
 from tierd.broker.key_hash import partition_of
-from tierd.broker.transactions.codes import told
-from tierd.broker.transactions.coordinator import Transactions
-from tierd.broker.transactions.listing import ListingHandlers
-from tierd.broker.transactions.machine import TV2, FreshId, Producer, Refused
-from tierd.broker.transactions.ports import Question
+from tierd.broker.transactions.codes import translate_error
+from tierd.broker.transactions.coordinator import TransactionCoordinator
+from tierd.broker.transactions.listing import TransactionAdminHandlers
+from tierd.broker.transactions.machine import TV2, Producer, ProducerIdSource, TransactionError
+from tierd.broker.transactions.ports import VerificationQuery
 from tierd.config.resolve import is_internal
 from tierd.wire.api import ApiKey
 from tierd.wire.errors import ErrorCode
@@ -34,9 +34,9 @@ class TransactionHandlers:
 
     def __init__(
         self,
-        transactions: Transactions,
-        topics: Topics,
-        fresh_id: FreshId,
+        transactions: TransactionCoordinator,
+        topics: TopicLookup,
+        fresh_id: ProducerIdSource,
         offsets_partitions: Callable[[], Awaitable[int]],
         ids_ready: Callable[[], Awaitable[None]],
     ) -> None:
@@ -47,7 +47,7 @@ class TransactionHandlers:
         self._fresh_id = fresh_id
         self._offsets_partitions = offsets_partitions
         self._ids_ready = ids_ready
-        self._listing = ListingHandlers(transactions)
+        self._listing = TransactionAdminHandlers(transactions)
 
     def table(self) -> dict[ApiKey, Handler]:
         return {
@@ -69,7 +69,7 @@ class TransactionHandlers:
                 producer_id, epoch = await self._init(request)
         except DiskFull:
             return {"error_code": ErrorCode.KAFKA_STORAGE_ERROR, "producer_id": -1, "producer_epoch": -1}
-        except Refused as error:
+        except TransactionError as error:
             return {"error_code": _code(header, error), "producer_id": -1, "producer_epoch": -1}
         return {"error_code": ErrorCode.NONE, "producer_id": producer_id, "producer_epoch": epoch}
 
@@ -77,13 +77,13 @@ class TransactionHandlers:
         _check_id(request.transactional_id)
         timeout_ms = round(request.transaction_timeout.total_seconds() * 1000)
         if not 0 < timeout_ms <= self._transactions.limits.max_timeout_ms:
-            raise Refused(
+            raise TransactionError(
                 ErrorCode.INVALID_TRANSACTION_TIMEOUT,
                 f"timeout of {timeout_ms} ms is outside 1 to transaction.max.timeout.ms",
             )
         producer = Producer(getattr(request, "producer_id", -1), getattr(request, "producer_epoch", -1))
         if (producer.id < 0) is not (producer.epoch < 0):
-            raise Refused(ErrorCode.INVALID_REQUEST, "producer id and epoch must both be set or both be unset")
+            raise TransactionError(ErrorCode.INVALID_REQUEST, "producer id and epoch must both be set or both be unset")
         return await self._transactions.init(
             request.transactional_id, timeout_ms, None if producer.id < 0 else producer
         )
@@ -107,7 +107,7 @@ class TransactionHandlers:
         requested, producer = _partitions_of(entry.topics), Producer(entry.producer_id, entry.producer_epoch)
         if not entry.verify_only:
             return await self._add(header, entry.transactional_id, producer, requested, version=TV2)
-        query = Question(entry.transactional_id, producer.id, producer.epoch, requested)
+        query = VerificationQuery(entry.transactional_id, producer.id, producer.epoch, requested)
         errors = await self._transactions.verify(query, add=False)
         return {tp: errors.get(tp, ErrorCode.NONE) for tp in requested}
 
@@ -127,7 +127,7 @@ class TransactionHandlers:
         try:
             _check_id(transactional_id)
             await self._transactions.add(transactional_id, producer, requested, version=version)
-        except Refused as error:
+        except TransactionError as error:
             return dict.fromkeys(requested, _code(header, error))
         return dict.fromkeys(requested, ErrorCode.NONE)
 
@@ -144,11 +144,11 @@ class TransactionHandlers:
         try:
             _check_id(request.transactional_id)
             if not request.group_id:
-                raise Refused(ErrorCode.INVALID_GROUP_ID, "a group id must not be empty")
+                raise TransactionError(ErrorCode.INVALID_GROUP_ID, "a group id must not be empty")
             offsets = TopicPartition(OFFSETS_TOPIC, partition_of(request.group_id, await self._offsets_partitions()))
             producer = Producer(request.producer_id, request.producer_epoch)
             await self._transactions.add(request.transactional_id, producer, [offsets], version=0)
-        except Refused as error:
+        except TransactionError as error:
             return {"error_code": _code(header, error)}
         return {"error_code": ErrorCode.NONE}
 
@@ -161,17 +161,17 @@ class TransactionHandlers:
             producer_id, epoch = await self._transactions.end(
                 request.transactional_id, producer, commit=request.committed, version=version
             )
-        except Refused as error:
+        except TransactionError as error:
             return {"error_code": _code(header, error), "producer_id": -1, "producer_epoch": -1}
         return {"error_code": ErrorCode.NONE, "producer_id": producer_id, "producer_epoch": epoch}
 
 
 def _check_id(transactional_id: str) -> None:
     if not transactional_id:
-        raise Refused(ErrorCode.INVALID_REQUEST, "the transactional id is empty")
+        raise TransactionError(ErrorCode.INVALID_REQUEST, "the transactional id is empty")
 
 
-def _code(header: RequestHeader, error: Refused) -> ErrorCode:
+def _code(header: RequestHeader, error: TransactionError) -> ErrorCode:
     details = {
         "api": ApiKey(header.api_key).name,
         "client": header.client_id,
@@ -179,7 +179,7 @@ def _code(header: RequestHeader, error: Refused) -> ErrorCode:
         "why": str(error),
     }
     log.debug("transaction request rejected", extra=details)
-    return told(error.code, ApiKey(header.api_key), header.version)
+    return translate_error(error.code, ApiKey(header.api_key), header.version)
 
 
 def _partitions_of(topics: Iterable[Any]) -> list[TopicPartition]:

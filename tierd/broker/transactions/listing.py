@@ -5,11 +5,11 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from tierd.broker.groups.ports import Fields
-from tierd.broker.pattern import BadPattern, Pattern
-from tierd.broker.transactions.coordinator import Transactions
-from tierd.broker.transactions.machine import Refused
-from tierd.broker.transactions.model import State, Transaction
-from tierd.broker.turns import in_turns
+from tierd.broker.pattern import InvalidPattern, Pattern
+from tierd.broker.transactions.coordinator import TransactionCoordinator
+from tierd.broker.transactions.machine import TransactionError
+from tierd.broker.transactions.model import State, TransactionMetadata
+from tierd.broker.turns import iter_yielding
 from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader
 
@@ -27,21 +27,21 @@ _YIELD_EVERY: Final = 32
 """Transactional ids processed before yielding to the event loop."""
 
 
-class ListingHandlers:
+class TransactionAdminHandlers:
     """Handlers for DescribeTransactions and ListTransactions."""
 
-    def __init__(self, transactions: Transactions) -> None:
+    def __init__(self, transactions: TransactionCoordinator) -> None:
         self._transactions = transactions
 
     async def describe(self, header: RequestHeader, request: Any) -> Fields:
-        names = in_turns(dict.fromkeys(request.transactional_ids), _YIELD_EVERY)
+        names = iter_yielding(dict.fromkeys(request.transactional_ids), _YIELD_EVERY)
         return {"transaction_states": [await self._describe_one(name) async for name in names]}
 
     async def _describe_one(self, transactional_id: str) -> Fields:
         try:
             txn = await self._transactions.describe(transactional_id) if transactional_id else None
             error = ErrorCode.TRANSACTIONAL_ID_NOT_FOUND if transactional_id else ErrorCode.INVALID_REQUEST
-        except Refused as failure:
+        except TransactionError as failure:
             txn, error = None, failure.code
         if txn is None:
             return {"transactional_id": transactional_id, "error_code": error}
@@ -63,10 +63,10 @@ class ListingHandlers:
         regex = getattr(request, "transactional_id_pattern", None)
         try:
             pattern = Pattern(regex) if regex else None
-            transactions = await self._transactions.listed()
-        except BadPattern:
+            transactions = await self._transactions.list_all()
+        except InvalidPattern:
             return {"error_code": ErrorCode.INVALID_REGULAR_EXPRESSION}
-        except Refused as error:
+        except TransactionError as error:
             return {"error_code": error.code}
         matches = self._filtered(request, transactions)
         if pattern is not None:
@@ -80,12 +80,14 @@ class ListingHandlers:
             ],
         }
 
-    def _filtered(self, request: Any, transactions: Mapping[str, Transaction]) -> Mapping[str, Transaction]:
+    def _filtered(
+        self, request: Any, transactions: Mapping[str, TransactionMetadata]
+    ) -> Mapping[str, TransactionMetadata]:
         states, ids = frozenset(request.state_filters), frozenset(request.producer_id_filters)
         longer_than_ms = getattr(request, "duration_filter", -1)
         now_ms = self._transactions.wall_ms()
 
-        def is_selected(txn: Transaction) -> bool:
+        def is_selected(txn: TransactionMetadata) -> bool:
             # An id without a start time passes every duration filter, as in Kafka.
             long_enough = longer_than_ms < 0 or now_ms - _start_time_ms(txn) > longer_than_ms
             right_state = not states or _STATE_NAMES[txn.state] in states
@@ -94,9 +96,11 @@ class ListingHandlers:
         return {name: txn for name, txn in transactions.items() if is_selected(txn)}
 
 
-async def _matching(pattern: Pattern, transactions: Mapping[str, Transaction]) -> Mapping[str, Transaction]:
-    return {name: txn async for name, txn in in_turns(transactions.items(), _YIELD_EVERY) if pattern.matches(name)}
+async def _matching(
+    pattern: Pattern, transactions: Mapping[str, TransactionMetadata]
+) -> Mapping[str, TransactionMetadata]:
+    return {name: txn async for name, txn in iter_yielding(transactions.items(), _YIELD_EVERY) if pattern.matches(name)}
 
 
-def _start_time_ms(txn: Transaction) -> int:
+def _start_time_ms(txn: TransactionMetadata) -> int:
     return -1 if txn.started_ms is None else txn.started_ms

@@ -20,7 +20,7 @@ class State(IntEnum):
 
 
 _COMPLETE: Final = frozenset({State.COMPLETE_COMMIT, State.COMPLETE_ABORT})
-NEXT: Final = MappingProxyType(
+VALID_TRANSITIONS: Final = MappingProxyType(
     {
         State.EMPTY: frozenset({State.ONGOING, State.PREPARE_ABORT}),
         State.ONGOING: frozenset({State.PREPARE_COMMIT, State.PREPARE_ABORT}),
@@ -33,12 +33,12 @@ NEXT: Final = MappingProxyType(
 """In transaction version 2, aborting an empty transaction goes directly to PREPARE_ABORT."""
 
 
-def may_become(old: State, new: State) -> bool:
-    return new is old or new in NEXT[old]  # a retry may repeat a state
+def is_valid_transition(old: State, new: State) -> bool:
+    return new is old or new in VALID_TRANSITIONS[old]  # a retry may repeat a state
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Transaction:
+class TransactionMetadata:
     """The state of one transactional id. The epochs are those that record batches carry."""
 
     producer_id: int
@@ -59,21 +59,21 @@ class Transaction:
     """The same producer's previous epoch, or None if this epoch went to a new producer. Not persisted."""
 
     @property
-    def deciding(self) -> bool:
+    def is_prepared(self) -> bool:
         """Whether the outcome is durable and the markers are still being written."""
         return self.state in (State.PREPARE_COMMIT, State.PREPARE_ABORT)
 
     @property
-    def decided(self) -> bool:
+    def is_complete(self) -> bool:
         return self.state in _COMPLETE
 
     @property
-    def told(self) -> tuple[int, int]:
+    def client_identity(self) -> tuple[int, int]:
         """The producer id and epoch that the client must use next."""
         if self.next_producer_id is not None:
             return self.next_producer_id, 0
         return self.producer_id, self.producer_epoch
 
     @property
-    def commits(self) -> bool:
+    def is_commit(self) -> bool:
         return self.state in (State.PREPARE_COMMIT, State.COMPLETE_COMMIT)

@@ -4,13 +4,13 @@ from collections.abc import Awaitable, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple, Protocol
 
 from tierd.base.ids import TopicPartition
-from tierd.broker.loading import OwnLog
+from tierd.broker.loading import ReplayableLog
 from tierd.wire.errors import ErrorCode
 
 STATE_TOPIC: Final = "__transaction_state"
 
 
-class StateLog(OwnLog, Protocol):
+class StateLog(ReplayableLog, Protocol):
     """The topic `__transaction_state`. Event loop thread only."""
 
     def count(self) -> int | None:
@@ -33,13 +33,13 @@ class Marker(NamedTuple):
     producer_epoch: int
     coordinator_epoch: int
     commit: bool
-    raised: bool = False
+    epoch_bumped: bool = False
     """Whether ending the transaction bumped the epoch, so that any open transaction must have an older one."""
-    decided: bool = False
+    from_local_coordinator: bool = False
     """Whether this node's coordinator sent it. A higher coordinator epoch, as from a tool, does not fence it."""
 
 
-class Markers(Protocol):
+class MarkerChannel(Protocol):
     """Writes transaction markers to user topics and to `__consumer_offsets`."""
 
     async def write(self, marker: Marker, partitions: Iterable[TopicPartition]) -> Mapping[TopicPartition, ErrorCode]:
@@ -50,7 +50,7 @@ class Markers(Protocol):
         """
 
 
-class Question(NamedTuple):
+class VerificationQuery(NamedTuple):
     """Asks whether a producer's open transaction includes these partitions."""
 
     transactional_id: str
@@ -59,16 +59,16 @@ class Question(NamedTuple):
     partitions: Sequence[TopicPartition]
 
 
-class Verifier(Protocol):
+class TransactionVerifier(Protocol):
     """Verifies transactional writes for Produce and TxnOffsetCommit (KIP-890). Event loop thread only.
 
     The caller must append before its next await. This guarantees that the append precedes the transaction's markers.
     """
 
-    def covers(self, query: Question) -> bool:
+    def covers(self, query: VerificationQuery) -> bool:
         """Return True if this producer's open transaction has all the partitions, so that `verify` is not needed."""
 
-    async def verify(self, query: Question, *, add: bool) -> Mapping[TopicPartition, ErrorCode]:
+    async def verify(self, query: VerificationQuery, *, add: bool) -> Mapping[TopicPartition, ErrorCode]:
         """Return an error code for each partition that must not be written to.
 
         Set *add* for transaction version 2 (from Produce 12 and TxnOffsetCommit 5): the partitions are then durably

@@ -3,9 +3,9 @@
 from collections.abc import Iterator
 
 from tierd.base.errors import CorruptFile
-from tierd.broker.damage import sound_records
+from tierd.broker.damage import iter_checked_records
 from tierd.broker.transactions.codec import decode_key, decode_transaction
-from tierd.broker.transactions.model import Transaction
+from tierd.broker.transactions.model import TransactionMetadata
 from tierd.storage.records import Record
 
 
@@ -14,13 +14,13 @@ class TransactionReplay:
 
     def __init__(self, where: str) -> None:
         self.where = where
-        self.found: dict[str, Transaction] = {}
+        self.transactions: dict[str, TransactionMetadata] = {}
         self.damaged: dict[str, str] = {}
         """The error for each id whose latest record cannot be decoded. Its older records are not a safe substitute."""
         self._key_errors: list[str] = []
 
     @property
-    def wrong(self) -> Iterator[str]:
+    def errors(self) -> Iterator[str]:
         """One message for each record that could not be decoded."""
         yield from self._key_errors
         for transactional_id, problem in self.damaged.items():
@@ -28,7 +28,7 @@ class TransactionReplay:
 
     def feed(self, chunk: bytes | memoryview) -> None:
         """Apply the batches in *chunk*. Raise an error if a batch is corrupt."""
-        for header, record in sound_records(chunk, self.where):
+        for header, record in iter_checked_records(chunk, self.where):
             if not header.control and record.key is not None:
                 self._apply_record(record, bytes(record.key))
 
@@ -40,11 +40,11 @@ class TransactionReplay:
             return
         if key is None:
             return
-        self.found.pop(key, None)
+        self.transactions.pop(key, None)
         self.damaged.pop(key, None)
         if record.value is None:
             return
         try:
-            self.found[key] = decode_transaction(record.value, self.where)
+            self.transactions[key] = decode_transaction(record.value, self.where)
         except CorruptFile as error:
             self.damaged[key] = f"offset {record.offset}: {error.reason}"

@@ -13,13 +13,13 @@ from typing import Any, Final, TypeVar
 from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
 from tierd.base.ids import TopicPartition
-from tierd.base.logs import Doubling
+from tierd.base.logs import FailureLogThrottle
 from tierd.broker.key_hash import partition_of
-from tierd.broker.loading import Loading, read_all
-from tierd.broker.ongoing import Ongoing
+from tierd.broker.loading import LazyLoader, replay_partition
+from tierd.broker.ongoing import BackgroundTasks
 from tierd.broker.transactions.codec import encode_key, encode_transaction
-from tierd.broker.transactions.machine import Refused
-from tierd.broker.transactions.model import State, Transaction, may_become
+from tierd.broker.transactions.machine import TransactionError
+from tierd.broker.transactions.model import State, TransactionMetadata, is_valid_transition
 from tierd.broker.transactions.ports import STATE_TOPIC, StateLog
 from tierd.broker.transactions.replay import TransactionReplay
 from tierd.storage.batch import encode_batch
@@ -32,7 +32,7 @@ _CLOSE_TIMEOUT_S: Final = 1.0
 _TOMBSTONES_PER_BATCH: Final = 16
 """Tombstones per batch. The number is small because ids can be long."""
 
-Decide = Callable[[Transaction | None, int], Transaction]
+Decide = Callable[[TransactionMetadata | None, int], TransactionMetadata]
 """Computes the new metadata from the old one and the wall-clock time in ms. May raise TransactionError."""
 
 _T = TypeVar("_T")
@@ -45,21 +45,21 @@ class Entry:
     id: str
     partition: int
     """The id's partition of `__transaction_state`."""
-    value: Transaction | None = None
+    value: TransactionMetadata | None = None
     """The durable state, or None while the first record is being written."""
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
-    ending: "asyncio.Task[None] | None" = None
+    marker_task: "asyncio.Task[None] | None" = None
     """The task that writes the markers of a prepared transaction."""
 
 
-class TryAgain(Refused):
+class StateLogUnavailable(TransactionError):
     """`__transaction_state` is missing, unreadable or unwritable. The client retries later."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(ErrorCode.COORDINATOR_NOT_AVAILABLE, reason)
 
 
-class Store:
+class TransactionStore:
     """Loads, changes and removes transaction metadata. Event loop thread only."""
 
     def __init__(
@@ -69,7 +69,7 @@ class Store:
         *,
         memory_bytes: int,
         on_disk: Callable[[TopicPartition], bool],
-        changed: Callable[[Entry, Transaction], None],
+        changed: Callable[[Entry, TransactionMetadata], None],
         broken: Callable[[BaseException], None],
         legacy_values: bool = False,
     ) -> None:
@@ -78,7 +78,7 @@ class Store:
         self.entries: dict[str, Entry] = {}
         self._damaged: dict[str, str] = {}
         """The error for each id that is unavailable because its latest record cannot be decoded."""
-        self._failures = Doubling()
+        self._failures = FailureLogThrottle()
         self._held_bytes = 0
         self._memory_bytes = memory_bytes
         self._log = state
@@ -86,10 +86,10 @@ class Store:
         self._clock = clock
         self._on_disk = on_disk
         self._on_changed = changed
-        self._loading = Loading(self._load, clock)
-        self._ongoing = Ongoing(broken, expected=(Refused,))
+        self._loading = LazyLoader(self._load, clock)
+        self._ongoing = BackgroundTasks(broken, expected=(TransactionError,))
 
-    async def find(self, transactional_id: str) -> Transaction | None:
+    async def find(self, transactional_id: str) -> TransactionMetadata | None:
         """Return the id's metadata, if it exists. May raise StateLogUnavailable."""
         await self._partition(transactional_id)
         entry = self.entries.get(transactional_id)
@@ -97,24 +97,24 @@ class Store:
 
     async def load_all(self) -> None:
         """Load every partition. If some fail, load the others and then raise StateLogUnavailable."""
-        first: TryAgain | None = None
+        first: StateLogUnavailable | None = None
         for index in range(self._log.count() or 0):
             try:
                 await self._ensure_loaded(index)
-            except TryAgain as error:
+            except StateLogUnavailable as error:
                 first = first or error
         if first is not None:
             raise first
 
-    async def change(self, transactional_id: str, decide: Decide) -> Transaction:
+    async def change(self, transactional_id: str, decide: Decide) -> TransactionMetadata:
         """Apply *decide* and return the new metadata once it is durable. May raise TransactionError.
 
         The change completes even if the caller is cancelled, so that the log and memory stay consistent.
         """
         index = await self._partition(transactional_id)
-        return await self._ongoing.whole(self._change(transactional_id, index, decide))
+        return await self._ongoing.run_shielded(self._change(transactional_id, index, decide))
 
-    def forget(self, entries: Iterable[Entry]) -> None:
+    def remove(self, entries: Iterable[Entry]) -> None:
         """Remove ids by writing tombstones, without fsync: an id whose tombstone is lost just expires again."""
         by_partition: dict[int, list[Entry]] = {}
         for entry in entries:
@@ -123,53 +123,53 @@ class Store:
             for start in range(0, len(batch), _TOMBSTONES_PER_BATCH):
                 self._remove_batch(index, batch[start : start + _TOMBSTONES_PER_BATCH])
 
-    def own(self, work: Coroutine[Any, Any, _T]) -> "asyncio.Task[_T]":
+    def spawn(self, work: Coroutine[Any, Any, _T]) -> "asyncio.Task[_T]":
         """Run *work* as a background task that `close` waits for."""
-        return self._ongoing.begin(work)
+        return self._ongoing.spawn(work)
 
     async def close(self) -> None:
         """Wait for writes in progress, but only briefly, because a failing disk can hang."""
         self._loading.close()
-        await self._ongoing.settle(_CLOSE_TIMEOUT_S)
+        await self._ongoing.drain(_CLOSE_TIMEOUT_S)
 
     async def _partition(self, transactional_id: str) -> int:
         """Load the partition that holds the id and return its index. May raise StateLogUnavailable."""
         try:
             count = await self._log.ensure()
         except (TierdError, OSError) as error:
-            raise TryAgain(f"{STATE_TOPIC}: {error}") from error
+            raise StateLogUnavailable(f"{STATE_TOPIC}: {error}") from error
         index = partition_of(transactional_id, count)
         await self._ensure_loaded(index)
         if (reason := self._damaged.get(transactional_id)) is not None:
-            raise TryAgain(f"{STATE_TOPIC}-{index}: {reason}")
+            raise StateLogUnavailable(f"{STATE_TOPIC}-{index}: {reason}")
         return index
 
     async def _ensure_loaded(self, index: int) -> None:
         try:
             await self._loading.get(index)
         except (TierdError, OSError) as error:
-            raise TryAgain(f"{STATE_TOPIC}-{index}: {error}") from error
+            raise StateLogUnavailable(f"{STATE_TOPIC}-{index}: {error}") from error
 
     async def _load(self, index: int) -> None:
         replay = TransactionReplay(f"{STATE_TOPIC}-{index}")
         try:
-            await read_all(self._log, index, replay, "transactional ids")
+            await replay_partition(self._log, index, replay, "transactional ids")
         except (TierdError, OSError) as error:
             if (times := self._failures.failed(replay.where)) is not None:
                 details = {"partition": replay.where, "error": str(error), "times": times}
                 log.error("cannot load transactions", extra=details)
             raise
-        for reason in replay.wrong:
+        for reason in replay.errors:
             log.error("cannot decode transaction record", extra={"partition": replay.where, "error": reason})
         self._failures.well(replay.where)
         self._damaged.update(replay.damaged)
-        for transactional_id, value in replay.found.items():
+        for transactional_id, value in replay.transactions.items():
             entry = self.entries[transactional_id] = Entry(transactional_id, index)
             self._set(entry, value)
-        if replay.found:
-            log.info("transactions loaded", extra={"partition": replay.where, "ids": len(replay.found)})
+        if replay.transactions:
+            log.info("transactions loaded", extra={"partition": replay.where, "ids": len(replay.transactions)})
 
-    async def _change(self, transactional_id: str, index: int, decide: Decide) -> Transaction:
+    async def _change(self, transactional_id: str, index: int, decide: Decide) -> TransactionMetadata:
         while True:
             entry = self.entries.setdefault(transactional_id, Entry(transactional_id, index))
             async with entry.lock:
@@ -181,37 +181,37 @@ class Store:
                     if entry.value is None:
                         del self.entries[transactional_id]
 
-    async def _apply(self, entry: Entry, decide: Decide) -> Transaction:
+    async def _apply(self, entry: Entry, decide: Decide) -> TransactionMetadata:
         old = entry.value
         try:
             value = decide(old, self._clock.now_ms())
             if value is not old:
-                assert old is None or may_become(old.state, value.state), (old, value)
+                assert old is None or is_valid_transition(old.state, value.state), (old, value)
                 self._check_memory(entry, value)
                 rows = [(entry.id, encode_transaction(value, legacy=self._legacy_values))]
                 written = self._append(entry.partition, rows, durable=self._needs_fsync(value))
                 if written is not None:
                     await written
                 self._set(entry, value)
-        except Refused:
+        except TransactionError:
             raise
         except (TierdError, OSError) as error:
-            raise TryAgain(f"{STATE_TOPIC}-{entry.partition}: {error}") from error
+            raise StateLogUnavailable(f"{STATE_TOPIC}-{entry.partition}: {error}") from error
         return value
 
-    def _check_memory(self, entry: Entry, value: Transaction) -> None:
+    def _check_memory(self, entry: Entry, value: TransactionMetadata) -> None:
         growth_bytes = _memory_of(entry.id, value) - _memory_of(entry.id, entry.value)
         if growth_bytes > 0 and self._held_bytes + growth_bytes > self._memory_bytes:
             reason = f"transactional ids use {self._held_bytes} bytes; raise tierd.transactions.memory.bytes"
             log.warning("transaction rejected", extra={"transactional_id": entry.id, "why": reason})
-            raise Refused(ErrorCode.POLICY_VIOLATION, reason)
+            raise TransactionError(ErrorCode.POLICY_VIOLATION, reason)
 
-    def _set(self, entry: Entry, value: Transaction) -> None:
+    def _set(self, entry: Entry, value: TransactionMetadata) -> None:
         self._held_bytes += _memory_of(entry.id, value) - _memory_of(entry.id, entry.value)
         entry.value = value
         self._on_changed(entry, value)
 
-    def _needs_fsync(self, value: Transaction) -> bool:
+    def _needs_fsync(self, value: TransactionMetadata) -> bool:
         """A state change must be as durable as the transaction's data, and an issued epoch must never be reissued."""
         return value.state is State.EMPTY or any(map(self._on_disk, value.partitions))
 
@@ -234,7 +234,7 @@ class Store:
             del self.entries[entry.id]
 
 
-def _memory_of(transactional_id: str, value: Transaction | None) -> int:
+def _memory_of(transactional_id: str, value: TransactionMetadata | None) -> int:
     """Return a generous estimate of the memory of an id, its metadata and its partitions."""
     if value is None:
         return 0

@@ -5,17 +5,17 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
-from tierd.base.errors import StartRefused, Usage
+from tierd.base.errors import StartRefused, UsageError
 from tierd.base.ids import PartitionId, TopicPartition
-from tierd.broker.retention import going
+from tierd.broker.retention import expired_segments
 from tierd.config.model import Settings
 from tierd.daemon.offline.state_reader import StoredState, open_catalog, remote_only_view
 from tierd.storage.view import PartitionView
 from tierd.tiering import ahead
-from tierd.tiering.archive.survey import Survey
+from tierd.tiering.archive.survey import BucketInventory
 from tierd.tiering.catalog import Catalog
-from tierd.tiering.losses import Losses
-from tierd.tiering.outlook import Outlook, outlook_of_untiered
+from tierd.tiering.losses import LostSegments
+from tierd.tiering.outlook import RetentionPreview, preview_untiered
 
 
 def preview_stored_state(settings: Settings, within_ms: int, topic: str | None) -> dict[str, Any]:
@@ -28,51 +28,55 @@ def preview_stored_state(settings: Settings, within_ms: int, topic: str | None) 
         ]
     unread = [f"{path}: {error}" for path, error in state.errors.items()]
     if topic is not None and not previews and all(view.name.topic != topic for view in views):
-        raise Usage("; ".join([f"there is no topic {topic!r}", *unread]))
+        raise UsageError("; ".join([f"there is no topic {topic!r}", *unread]))
     is_unknown = catalog is None and any(view.settings.remote_storage_enable for view in views)
     blocker = "the contents of the bucket are unknown: the state directory has no catalog" if is_unknown else None
     return _document(previews, now_ms, within_ms, blocker, unread)
 
 
-def _previews(catalog: Catalog | None, views: list[PartitionView], now_ms: int, within_ms: int) -> Iterator[Outlook]:
+def _previews(
+    catalog: Catalog | None, views: list[PartitionView], now_ms: int, within_ms: int
+) -> Iterator[RetentionPreview]:
     for view in views:
         if not view.settings.remote_storage_enable:
-            yield outlook_of_untiered(view, going(view, now_ms, now_ms + within_ms), now_ms=now_ms, within_ms=within_ms)
+            yield preview_untiered(
+                view, expired_segments(view, now_ms, now_ms + within_ms), now_ms=now_ms, within_ms=within_ms
+            )
     if catalog is None:
         return
-    losses, tiered = Losses(catalog), [view for view in views if view.settings.remote_storage_enable]
+    losses, tiered = LostSegments(catalog), [view for view in views if view.settings.remote_storage_enable]
     for view in tiered:
-        copied = ahead.copies(catalog, view, {loss.segment_id for loss in losses.of(view.id)})
-        yield ahead.look(catalog, view, copied, now_ms=now_ms, within_ms=within_ms)
+        copied = ahead.intact_copies(catalog, view, {loss.segment_id for loss in losses.of(view.id)})
+        yield ahead.preview_partition(catalog, view, copied, now_ms=now_ms, within_ms=within_ms)
     tiered_ids = {view.id for view in tiered}
     deleted = {topic.topic_id for topic in catalog.topics() if topic.deleted_ms is not None}
     for row in catalog.partitions():
         if row.part not in tiered_ids:
-            yield ahead.look_at_released(catalog, row, deleted=row.part.topic_id in deleted)
+            yield ahead.preview_released(catalog, row, deleted=row.part.topic_id in deleted)
 
 
-def preview_bucket(settings: Settings, survey: Survey, within_ms: int, topic: str | None) -> dict[str, Any]:
+def preview_bucket(settings: Settings, survey: BucketInventory, within_ms: int, topic: str | None) -> dict[str, Any]:
     """Preview retention with the topic settings in the bucket. Without them, as in Aiven's buckets, nothing expires."""
     now_ms, previews = time.time_ns() // 1_000_000, []
     defaults = replace(settings.topic_defaults, tiering=True)
-    topics = survey.look().values()
+    topics = survey.scan().values()
     if not topics and not survey.has_owner:
         raise StartRefused(f"{settings.remote.url} holds no archive and no segment: check --remote")
     if topic is not None and all(archived.name != topic for archived in topics):
-        raise Usage(f"{settings.remote.url} has no topic {topic!r}")
+        raise UsageError(f"{settings.remote.url} has no topic {topic!r}")
     for archived in topics:
         for number, partition in enumerate(archived.partitions if topic in (None, archived.name) else ()):
             partition_id, name = PartitionId(archived.topic_id, number), TopicPartition(archived.name, number)
             limits = defaults.resolve(archived.name, archived.config, adopted=not survey.has_owner)
             view = remote_only_view(partition_id, name, limits, partition.log_start, partition.log_end)
-            survey.catalog.know(partition_id, archived.name, limits.tierd_delete_delay_ms)
-            previews.append(ahead.look(survey.catalog, view, (), now_ms=now_ms, within_ms=within_ms))
+            survey.catalog.ensure_partition(partition_id, archived.name, limits.tierd_delete_delay_ms)
+            previews.append(ahead.preview_partition(survey.catalog, view, (), now_ms=now_ms, within_ms=within_ms))
     blocker = None if survey.has_owner else "tierd did not write this bucket, so it has no retention settings"
     return _document([preview for preview in previews if not preview.is_empty], now_ms, within_ms, blocker, ())
 
 
 def _document(
-    previews: Sequence[Outlook], now_ms: int, within_ms: int, blocker: str | None, unread: Sequence[str]
+    previews: Sequence[RetentionPreview], now_ms: int, within_ms: int, blocker: str | None, unread: Sequence[str]
 ) -> dict[str, Any]:
     """Return the same document as a running daemon. End offsets are exclusive."""
     return {

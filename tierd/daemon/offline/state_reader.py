@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from itertools import pairwise
 from pathlib import Path
 
-from tierd.base.errors import CorruptFile, TierdError, Usage
+from tierd.base.errors import CorruptFile, TierdError, UsageError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.broker.registry import Registry, TopicRow
 from tierd.config.model import Settings
@@ -20,7 +20,7 @@ from tierd.remote.view import RemotePartition, Waiting, WaitReason
 from tierd.storage import names
 from tierd.storage.checkpoints import read_checkpoint
 from tierd.storage.database import DatabaseDamaged
-from tierd.storage.identity import topic_id_of
+from tierd.storage.identity import read_topic_id
 from tierd.storage.inspection import SegmentFiles, list_log_directory, measure_segment, resolve_files
 from tierd.storage.timeindex import TimeIndex
 from tierd.storage.view import PartitionView, SegmentView
@@ -158,7 +158,7 @@ def require_directories(directories: Iterable[Path]) -> None:
     """Raise UsageError for a missing directory, so that a mistyped path is not reported as empty."""
     for path in directories:
         if not path.is_dir():
-            raise Usage(f"{path}: no such directory")
+            raise UsageError(f"{path}: no such directory")
 
 
 def data_dirs_of(settings: Settings) -> tuple[Path, ...]:
@@ -185,7 +185,7 @@ def scan_data_directory(directory: Path) -> Iterator[tuple[TopicPartition, Local
         segments = [_closed_segment(files.segment(base)) for base in bases[:-1]]
         segments.append(LocalSegment(active.files, active.valid_bytes, active.append_ms))
         log_start = log_starts.get(name)
-        yield name, LocalPartition(tuple(segments), topic_id_of(path), log_start, active.next_offset, directory)
+        yield name, LocalPartition(tuple(segments), read_topic_id(path), log_start, active.next_offset, directory)
 
 
 def _closed_segment(files: SegmentFiles) -> LocalSegment:

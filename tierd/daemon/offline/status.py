@@ -10,7 +10,7 @@ from tierd import __version__
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
 from tierd.broker.partition_status import PartitionStatus
-from tierd.broker.problems import Kind, lost_offsets
+from tierd.broker.problems import ProblemKind, describe_lost_offsets
 from tierd.broker.registry import TopicRow
 from tierd.broker.status import untiered
 from tierd.config.model import Settings
@@ -19,9 +19,9 @@ from tierd.config.state_files import ARCHIVE_DATA, SET_ASIDE
 from tierd.daemon.offline.state_reader import STOPPED, LocalPartition, StoredPartition, StoredState, open_catalog
 from tierd.storage.directory import NO_TOPIC_ID
 from tierd.storage.disk import PosixDisk
-from tierd.storage.gaps import GapFile, Recorded
+from tierd.storage.gaps import GapFile, RecordedGaps
 from tierd.storage.identity import read_identity
-from tierd.tiering.archive.naming import Claimant, names_of
+from tierd.tiering.archive.naming import NameCandidate, assign_names
 from tierd.tiering.catalog import Catalog
 
 _NO_ID = f"{NO_TOPIC_ID}; if Kafka never assigned one, run `tierd assign-ids` (docs/import.md)"
@@ -42,13 +42,21 @@ def offline_status(settings: Settings) -> dict[str, object]:
         _directory_row(path, len(names), state.errors.get(path)) for path, names in state.directories.items()
     ]
     lost = [
-        {"kind": Kind.LOST.value, "where": f"{row['topic']}-{row['partition']}", "detail": lost_offsets(*gap)}
+        {
+            "kind": ProblemKind.LOST.value,
+            "where": f"{row['topic']}-{row['partition']}",
+            "detail": describe_lost_offsets(*gap),
+        }
         for row in rows
         for gap in row["gaps"]
     ]
     identified = {row["topic"] for row in rows if row["topic_id"] is not None}
     without_id = [
-        {"kind": Kind.UNIDENTIFIED.value, "where": str(stored.local.directory / str(stored.name)), "detail": _NO_ID}
+        {
+            "kind": ProblemKind.UNIDENTIFIED.value,
+            "where": str(stored.local.directory / str(stored.name)),
+            "detail": _NO_ID,
+        }
         for stored in partitions
         if stored.local and stored.name.topic not in identified and not is_internal(stored.name.topic)
     ]
@@ -81,7 +89,7 @@ def _archive_topics(catalog: Catalog) -> list[TopicRow]:
         topic_id, last = row.part.topic_id, catalog.last(row.part)
         counts[row.topic, topic_id] = max(row.part.partition + 1, counts.get((row.topic, topic_id), 0))
         newest_ms[topic_id] = max(newest_ms.get(topic_id, 0), last.remote.append_ms if last else 0)
-    served_names = names_of(Claimant(topic, topic_id, newest_ms[topic_id]) for topic, topic_id in counts)
+    served_names = assign_names(NameCandidate(topic, topic_id, newest_ms[topic_id]) for topic, topic_id in counts)
     return [
         TopicRow(id=topic_id, name=served_names[topic_id], partitions=count, created_ms=0, adopted=True)
         for (_, topic_id), count in counts.items()
@@ -92,7 +100,7 @@ def _partition_row(stored: StoredPartition, quarantine: Path, has_bucket: bool) 
     name, local, tiered = stored.name, stored.local, stored.settings.remote_storage_enable
     is_lagging = (stored.log_end or 0) > (stored.copied_to or 0)
     waiting = (STOPPED if is_lagging else None) if tiered else untiered(name.topic, has_tier=has_bucket)
-    gaps = GapFile(quarantine, PosixDisk(), name, stored.topic_id).load() if stored.topic_id else Recorded()
+    gaps = GapFile(quarantine, PosixDisk(), name, stored.topic_id).load() if stored.topic_id else RecordedGaps()
     return PartitionStatus(
         topic=name.topic,
         topic_id=str(stored.topic_id) if stored.topic_id else None,

@@ -3,15 +3,15 @@
 import time
 from typing import Any
 
-from tierd.base.errors import Usage
+from tierd.base.errors import UsageError
 from tierd.base.ids import TopicPartition
 from tierd.broker.status import untiered
 from tierd.config.model import Settings
 from tierd.daemon.offline.state_reader import STOPPED, StoredState, open_catalog
 from tierd.tiering import ahead
-from tierd.tiering.losses import Losses
+from tierd.tiering.losses import LostSegments
 from tierd.tiering.plan import uncopied
-from tierd.tiering.why import document, why_local, why_remote, why_uncopied
+from tierd.tiering.why import explain_local_segment, explain_remote_segment, explain_upload, explanation_document
 
 
 def explain_offline(settings: Settings, name: TopicPartition) -> dict[str, Any]:
@@ -20,19 +20,21 @@ def explain_offline(settings: Settings, name: TopicPartition) -> dict[str, Any]:
     with open_catalog(settings) as catalog:
         stored = next((stored for stored in state.partitions(catalog) if stored.name == name), None)
         if stored is None or (view := stored.view()) is None:
-            raise Usage(f"there is no partition {name}")
+            raise UsageError(f"there is no partition {name}")
         rows, committed = [], []
         if catalog is not None:
             rows = catalog.segments(view.id)
-            lost = {loss.segment_id for loss in Losses(catalog).of(view.id)}
-            committed = [(segment.base, segment.next_base) for segment in ahead.copies(catalog, view, lost)]
-        delay_ms = ahead.delay_of(None if catalog is None else catalog.partition(view.id))
+            lost = {loss.segment_id for loss in LostSegments(catalog).of(view.id)}
+            committed = [(segment.base, segment.next_base) for segment in ahead.intact_copies(catalog, view, lost)]
+        delay_ms = ahead.delete_delay_ms(None if catalog is None else catalog.partition(view.id))
     waiting = STOPPED if view.settings.remote_storage_enable else untiered(name.topic, has_tier=True)
     segments = uncopied(view, stored.copied_to)
     is_lagging = bool(segments) or view.log_end > (stored.copied_to or 0)
     answers = {
-        "copy": why_uncopied(view, waiting if is_lagging else None, segments),
-        "local": why_local(view, committed, now_ms=now_ms, trouble=STOPPED, waiting=waiting),
-        "remote": why_remote(view, rows, now_ms=now_ms, bucket_ms=now_ms, delay_ms=delay_ms, trouble=STOPPED),
+        "copy": explain_upload(view, waiting if is_lagging else None, segments),
+        "local": explain_local_segment(view, committed, now_ms=now_ms, trouble=STOPPED, waiting=waiting),
+        "remote": explain_remote_segment(
+            view, rows, now_ms=now_ms, bucket_ms=now_ms, delay_ms=delay_ms, trouble=STOPPED
+        ),
     }
-    return {question: document(why) for question, why in answers.items()}
+    return {question: explanation_document(why) for question, why in answers.items()}

@@ -7,7 +7,7 @@ from typing import Generic, TypeVar
 
 from tierd.base.errors import CorruptFile
 from tierd.remote.errors import NotFound
-from tierd.remote.reread import reread
+from tierd.remote.reread import retry_if_corrupt
 from tierd.remote.store import ObjectInfo
 
 log = logging.getLogger(__name__)
@@ -16,7 +16,7 @@ T = TypeVar("T")
 
 
 @dataclass(slots=True)
-class Documents(Generic[T]):
+class DocumentCache(Generic[T]):
     """Parsed objects of one kind, by key. If *read* raises CorruptFile, the previous value is kept."""
 
     read: Callable[[str], T | None]
@@ -25,7 +25,7 @@ class Documents(Generic[T]):
     _entries: dict[str, tuple[str | None, T | None]] = field(default_factory=dict)
     """The ETag and value of each object. The ETag is None if the object failed to parse."""
 
-    def look(self, listed: Iterable[ObjectInfo]) -> dict[str, T]:
+    def refresh(self, listed: Iterable[ObjectInfo]) -> dict[str, T]:
         """Return the values of the *listed* objects, and forget all others. Raises RemoteUnavailable."""
         current: dict[str, tuple[str | None, T | None]] = {}
         for info in listed:
@@ -45,7 +45,7 @@ class Documents(Generic[T]):
 
     def _load(self, info: ObjectInfo) -> tuple[str | None, T | None]:
         try:
-            return info.etag, reread(lambda: self.read(info.key))
+            return info.etag, retry_if_corrupt(lambda: self.read(info.key))
         except NotFound:
             return info.etag, None
         except CorruptFile as error:

@@ -8,11 +8,11 @@ from itertools import count
 
 from tierd.base.errors import StartRefused, TierdError
 from tierd.base.ids import PartitionId, Uuid
-from tierd.base.logs import Doubling
-from tierd.remote.facts import facts_of, traps
+from tierd.base.logs import FailureLogThrottle
+from tierd.remote.facts import lifecycle_warnings, read_bucket_config
 from tierd.remote.open import Bucket
 from tierd.remote.view import ArchivedTopic
-from tierd.tiering.archive.survey import Survey
+from tierd.tiering.archive.survey import BucketInventory
 
 log = logging.getLogger(__name__)
 
@@ -22,31 +22,31 @@ _MAX_TOPICS_PER_REPLY = 50
 
 
 @dataclass(slots=True)
-class News:
+class PendingTopicChanges:
     """The changes that have not been sent to the broker yet."""
 
     changed: dict[Uuid, ArchivedTopic] = field(default_factory=dict)
     renamed: set[Uuid] = field(default_factory=set)
-    gone: set[Uuid] = field(default_factory=set)
+    removed: set[Uuid] = field(default_factory=set)
 
-    def take(self) -> tuple[tuple[ArchivedTopic, ...], tuple[Uuid, ...]]:
+    def pop_batch(self) -> tuple[tuple[ArchivedTopic, ...], tuple[Uuid, ...]]:
         """Remove and return the next batch. It has all removals and renames, because another topic may take the
         name."""
         renamed = [topic_id for topic_id in self.changed if topic_id in self.renamed]
         others = [topic_id for topic_id in self.changed if topic_id not in self.renamed]
         topics = tuple(self.changed.pop(topic_id) for topic_id in (*renamed, *others[:_MAX_TOPICS_PER_REPLY]))
-        gone = tuple(self.gone)
+        gone = tuple(self.removed)
         self.renamed.clear()
-        self.gone.clear()
+        self.removed.clear()
         return topics, gone
 
 
-class Keeper:
+class BucketPoller:
     """Call `open` or `initial_scan` once, then `run` until it is cancelled."""
 
     def __init__(
         self,
-        survey: Survey,
+        survey: BucketInventory,
         interval_ms: int,
         *,
         forget: Callable[[Uuid], None],
@@ -59,12 +59,12 @@ class Keeper:
         self._forget = forget
         self._rearranged = rearranged
         self._topics: dict[Uuid, ArchivedTopic] = {}
-        self._pending = News()
+        self._pending = PendingTopicChanges()
         self._error: str | None = None
         self._reported_error: str | None = None
         self._config_warnings: tuple[str, ...] = ()
         self._has_changes = asyncio.Event()
-        self._log_throttle = Doubling()
+        self._log_throttle = FailureLogThrottle()
 
     @property
     def bucket(self) -> Bucket:
@@ -87,15 +87,15 @@ class Keeper:
         await self._scan()
         if not self._topics and not self._inventory.has_owner:
             raise StartRefused(f"{self._inventory.bucket.url} contains no archived topics; check --remote")
-        self._pending = News()
+        self._pending = PendingTopicChanges()
         self._has_changes.clear()
-        self._set_error(self._inventory.trouble)
+        self._set_error(self._inventory.error)
         return tuple(self._topics.values())
 
-    async def catch_up(self) -> None:
+    async def initial_scan(self) -> None:
         """Like `open`, but accept an empty bucket, and queue all topics as changes instead of returning them."""
         await self._scan()
-        self._set_error(self._inventory.trouble)
+        self._set_error(self._inventory.error)
 
     async def run(self, *, by_heads: bool = False) -> None:
         """Rescan at the configured interval. Only unexpected errors are raised.
@@ -105,7 +105,7 @@ class Keeper:
         scans_per_day = max(1, round(_DAY_S / self._interval_s))
         for scans in count():
             if scans % scans_per_day == 0:
-                await asyncio.to_thread(self.tell_traps)
+                await asyncio.to_thread(self.log_config_warnings)
             await asyncio.sleep(self._interval_s)
             try:
                 await self._scan(by_heads=by_heads and (scans + 1) % scans_per_day > 0)
@@ -113,37 +113,37 @@ class Keeper:
                 self._on_scan_failed(error)
             else:
                 self._log_throttle.well("scan")
-                self._set_error(self._inventory.trouble)
+                self._set_error(self._inventory.error)
 
-    def tell_traps(self) -> None:
+    def log_config_warnings(self) -> None:
         """Log bucket settings, such as lifecycle rules, that make objects unavailable to readers. Blocking."""
         bucket = self._inventory.bucket
         try:
-            config = facts_of(bucket.store)
+            config = read_bucket_config(bucket.store)
         except TierdError as error:
             log.info("cannot read the bucket's configuration: %s", error)
             return
-        warnings = () if config is None else tuple(traps(config, bucket.keys.prefix))
+        warnings = () if config is None else tuple(lifecycle_warnings(config, bucket.keys.prefix))
         for warning in warnings:
             if warning not in self._config_warnings:
                 log.warning("bucket: %s", warning)
         self._config_warnings = warnings
 
-    async def news(self) -> tuple[tuple[ArchivedTopic, ...], tuple[Uuid, ...], str | None]:
+    async def wait_for_changes(self) -> tuple[tuple[ArchivedTopic, ...], tuple[Uuid, ...], str | None]:
         """Wait for a change. Return the changed topics, the ids of removed topics, and the current error, if any."""
         await self._has_changes.wait()
         self._reported_error = self._error
-        topics, gone = self._pending.take()
+        topics, gone = self._pending.pop_batch()
         if not self._pending.changed:
             self._has_changes.clear()
         return topics, gone, self._error
 
     async def _scan(self, *, by_heads: bool = False) -> None:
         try:
-            topics = await asyncio.to_thread(self._inventory.look, by_heads=by_heads)
+            topics = await asyncio.to_thread(self._inventory.scan, by_heads=by_heads)
         finally:
-            changes = self._inventory.changes()
-            for segment_id in changes.gone:
+            changes = self._inventory.take_changes()
+            for segment_id in changes.removed:
                 self._forget(segment_id)
             for part in changes.rearranged:
                 self._rearranged(part)
@@ -154,14 +154,14 @@ class Keeper:
             before = self._topics.get(topic_id)
             if before != topic:
                 self._pending.changed[topic_id] = topic
-                self._pending.gone.discard(topic_id)
+                self._pending.removed.discard(topic_id)
             if before is not None and before.name != topic.name:
                 self._pending.renamed.add(topic_id)
         for topic_id in self._topics.keys() - topics.keys():
             self._pending.changed.pop(topic_id, None)
-            self._pending.gone.add(topic_id)
+            self._pending.removed.add(topic_id)
         self._topics = topics
-        if self._pending.changed or self._pending.gone:
+        if self._pending.changed or self._pending.removed:
             self._has_changes.set()
 
     def _on_scan_failed(self, error: TierdError) -> None:

@@ -12,7 +12,7 @@ from tierd.remote.manifest import EpochStart
 from tierd.tiering.rows import CatalogSegment
 
 
-def newest(segments: Iterable[CatalogSegment]) -> CatalogSegment | None:
+def newest_segment(segments: Iterable[CatalogSegment]) -> CatalogSegment | None:
     """Return the segment with the highest leader epoch and then the highest end offset. It defines the history."""
     return max(segments, key=lambda row: (_last_epoch(row), row.remote.next_base, row.remote.segment_id), default=None)
 
@@ -21,7 +21,7 @@ def _last_epoch(segment: CatalogSegment) -> int:
     return segment.remote.epochs[-1].epoch if segment.remote.epochs else -1
 
 
-def told(segments: Iterable[CatalogSegment]) -> tuple[EpochStart, ...]:
+def epochs_from_manifests(segments: Iterable[CatalogSegment]) -> tuple[EpochStart, ...]:
     """Return the start offset of each leader epoch in the segments' manifests."""
     starts: dict[int, int] = {}
     for entry in (epoch for segment in segments for epoch in segment.remote.epochs):
@@ -29,7 +29,7 @@ def told(segments: Iterable[CatalogSegment]) -> tuple[EpochStart, ...]:
     return tuple(EpochStart(epoch, start) for epoch, start in sorted(starts.items()))
 
 
-def belongs(segment: CatalogSegment, lineage: Sequence[EpochStart]) -> bool:
+def is_within_epochs(segment: CatalogSegment, lineage: Sequence[EpochStart]) -> bool:
     """Return whether all records of the segment belong to the history given by the ascending epochs in *lineage*."""
     log, own = _with_records(lineage), _with_records(segment.remote.epochs)
     if not log or not own:
@@ -66,6 +66,6 @@ def without_contained(segments: Iterable[CatalogSegment]) -> list[CatalogSegment
     return kept
 
 
-def holes(segments: Iterable[CatalogSegment], start: int, stop: int) -> list[Span]:
+def missing_ranges(segments: Iterable[CatalogSegment], start: int, stop: int) -> list[Span]:
     """Return the offset ranges in [start, stop) that none of *segments* covers."""
     return uncovered(((row.remote.base, row.remote.next_base) for row in segments), start, stop)

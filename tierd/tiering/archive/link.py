@@ -6,7 +6,7 @@ from typing import Protocol
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.view import ArchivedTopic, RemoteStatus
 from tierd.tiering import messages as m
-from tierd.tiering.link import TierLink
+from tierd.tiering.link import TiererClient
 
 
 class TopicSink(Protocol):
@@ -19,7 +19,7 @@ class TopicSink(Protocol):
 class TopicMirror:
     """Applies the bucket poller's results to the client and to the broker. Watch mode uses it too."""
 
-    def __init__(self, client: TierLink, sink: TopicSink) -> None:
+    def __init__(self, client: TiererClient, sink: TopicSink) -> None:
         self._client = client
         self._sink = sink
         self.topics: dict[Uuid, ArchivedTopic] = {}
@@ -28,7 +28,7 @@ class TopicMirror:
         self._client.subscribe(m.PollTopics(), self.apply, "the bucket")
 
     def apply(self, changes: m.TopicChanges) -> None:
-        self._client.stale_reason = changes.trouble
+        self._client.stale_reason = changes.stale_reason
         remotes = self._client.remotes
         for topic_id in (*changes.removed, *(topic.topic_id for topic in changes.changed)):
             if (old := self.topics.pop(topic_id, None)) is not None:
@@ -45,7 +45,7 @@ class TopicMirror:
 
 
 class ArchiveSession:
-    def __init__(self, client: TierLink, sink: TopicSink) -> None:
+    def __init__(self, client: TiererClient, sink: TopicSink) -> None:
         self._client = client
         self._mirror = TopicMirror(client, sink)
         self._mirror.subscribe()

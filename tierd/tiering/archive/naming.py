@@ -8,14 +8,14 @@ from tierd.config.resolve import is_internal
 
 
 @dataclass(frozen=True, slots=True)
-class Claimant:
+class NameCandidate:
     topic: str
     topic_id: Uuid
     newest_ms: int
     """The later of its creation time and its last append time."""
 
 
-def names_of(topics: Iterable[Claimant]) -> dict[Uuid, str]:
+def assign_names(topics: Iterable[NameCandidate]) -> dict[Uuid, str]:
     """Give each name to the newest topic that had it, and name the others `<topic>.<id>`. Internal topics also get the
     suffix, because the broker that serves the bucket needs those names for itself."""
     names: dict[Uuid, str] = {}

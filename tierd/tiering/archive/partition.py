@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
-from tierd.base.spans import Awaited, Span, runs, uncovered
+from tierd.base.spans import PendingGap, Span, merge_spans, uncovered
 from tierd.remote.errors import KeyMissing, NotFound, ObjectArchived
 from tierd.remote.heads import Head
 from tierd.remote.keys import ObjectKind, SegmentName
@@ -17,54 +17,62 @@ from tierd.remote.pages import HeadEntry
 from tierd.remote.view import ArchivedPartition, RemotePartition
 from tierd.storage.epochs import parse_epochs
 from tierd.storage.snapshot import open_transactions, parse_snapshot
-from tierd.storage.view import Seed
-from tierd.tiering.archive.lineage import belongs, holes, newest, told, without_contained
+from tierd.storage.view import LogSeed
+from tierd.tiering.archive.lineage import (
+    epochs_from_manifests,
+    is_within_epochs,
+    missing_ranges,
+    newest_segment,
+    without_contained,
+)
 from tierd.tiering.catalog import Catalog
-from tierd.tiering.choice import Lineage, RunStart, choose
-from tierd.tiering.intake import Found, named_row, row_of
+from tierd.tiering.choice import OverlapCriteria, RunStart, resolve_overlaps
+from tierd.tiering.intake import ListedSegment, load_row, row_from_head
 from tierd.tiering.lifecycle import CopyState
-from tierd.tiering.losses import fault
+from tierd.tiering.losses import describe_fault
 from tierd.tiering.rows import CatalogSegment
-from tierd.tiering.seeds import seed_of
+from tierd.tiering.seeds import load_seed
 
 log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Taken:
-    shown: ArchivedPartition
+class PartitionInventory:
+    view: ArchivedPartition
     newest_ms: int
     """The append time of the newest segment, or 0."""
-    gone: tuple[Uuid, ...] = ()
+    removed: tuple[Uuid, ...] = ()
     """The segments that are no longer visible to readers."""
     rearranged: bool = False
     """Whether the visible segments changed other than by appending."""
-    settled: tuple[tuple[int, int], ...] = ()
+    durable_ranges: tuple[tuple[int, int], ...] = ()
     """Ascending offset ranges that no writer will change: below the log start, or in intact segments of the head."""
     head: Head | None = None
-    for_now: bool = False
+    is_provisional: bool = False
     """Whether something could not be read, so that the next scan must retry even if the listing is unchanged."""
 
 
 @dataclass(frozen=True, slots=True)
-class History:
+class LogHistory:
     """The leader epochs and transaction state at the end of the newest segment."""
 
     epochs: tuple[EpochStart, ...] = ()
     open_from: int | None = None
     """The first offset of the oldest open transaction, or None."""
-    for_now: bool = False
+    is_provisional: bool = False
     """Whether the segment cannot be read yet, because its encryption key is missing or it is in Glacier."""
 
 
 @dataclass(frozen=True, slots=True)
-class PartitionLook:
+class PartitionScanner:
     """Scans one partition and updates the catalog. Usable from any thread."""
 
     bucket: Bucket
     catalog: Catalog
 
-    def take(self, part: PartitionId, listed: Sequence[Found], head: Head | None, runs: Sequence[RunStart]) -> Taken:
+    def scan(
+        self, part: PartitionId, listed: Sequence[ListedSegment], head: Head | None, runs: Sequence[RunStart]
+    ) -> PartitionInventory:
         """*listed* has the partition's segments, and *runs* comes from the claims. Raises RemoteUnavailable."""
         known = {row.remote.segment_id: row for row in self.catalog.segments(part)}
         rows = self._rows(listed, head, known)
@@ -75,29 +83,31 @@ class PartitionLook:
         view = _build_view(part, authoritative, history, head, end)
         if head is not None and head.node is not None:
             view = replace(view, awaited=tuple(self._awaited(view.remote.lost, authoritative, head)))
-        return Taken(
+        return PartitionInventory(
             view,
             max((row.remote.append_ms for row in authoritative), default=0),
             removed,
             rearranged,
             () if head is None else _durable_ranges(authoritative, head),
             head,
-            history.for_now or any(found.committed for found in broken),
+            history.is_provisional or any(found.committed for found in broken),
         )
 
-    def _awaited(self, lost: Sequence[Span], authoritative: Sequence[CatalogSegment], head: Head) -> Iterator[Awaited]:
+    def _awaited(
+        self, lost: Sequence[Span], authoritative: Sequence[CatalogSegment], head: Head
+    ) -> Iterator[PendingGap]:
         accepted = [(gap.start, gap.stop) for gap in head.gaps]
         for start, stop in (span for hole in lost for span in uncovered(accepted, *hole)):
             try:
                 open_from = _open_from(
-                    seed_of(self.bucket, [row.remote for row in authoritative if row.remote.base < start])
+                    load_seed(self.bucket, [row.remote for row in authoritative if row.remote.base < start])
                 )
             except (KeyMissing, ObjectArchived):
                 open_from = None  # clients cannot read that segment either
-            yield Awaited(start, stop, start if open_from is None else open_from)
+            yield PendingGap(start, stop, start if open_from is None else open_from)
 
     def _rows(
-        self, listed: Sequence[Found], head: Head | None, known: dict[Uuid, CatalogSegment]
+        self, listed: Sequence[ListedSegment], head: Head | None, known: dict[Uuid, CatalogSegment]
     ) -> dict[Uuid, CatalogSegment]:
         """Return rows for the complete segments, and for the empty ranges that only the head records."""
         named = {entry.segment_id: entry for entry in head.entries} if head else {}
@@ -108,8 +118,8 @@ class PartitionLook:
             row = known.get(segment_id)
             # If the head no longer lists a segment, read its manifest to learn which claim epoch uploaded it.
             left_out = head is not None and row is not None and row.owner_epoch is None and segment_id not in named
-            if row is None or left_out or fault(row, sizes) is not None or self._is_rewritten(row, found):
-                row = row_of(self.bucket.store, self.bucket.keys, found, named)
+            if row is None or left_out or describe_fault(row, sizes) is not None or self._is_rewritten(row, found):
+                row = load_row(self.bucket.store, self.bucket.keys, found, named)
             if row is not None:
                 rows[segment_id] = row
         if head is not None:
@@ -118,7 +128,7 @@ class PartitionLook:
             }
         return rows
 
-    def _is_rewritten(self, row: CatalogSegment, found: Found) -> bool:
+    def _is_rewritten(self, row: CatalogSegment, found: ListedSegment) -> bool:
         """Return whether the objects were rewritten, as by a bucket copy, or may have a new encryption key."""
         log_info, indexes = found.objects[ObjectKind.LOG], found.objects[ObjectKind.INDEXES]
         if row.remote.key_id is not None and row.remote.key_id not in self.bucket.ring.ids:
@@ -129,43 +139,43 @@ class PartitionLook:
 
     def _row_from_head(self, head: Head, entry: HeadEntry) -> CatalogSegment:
         name = SegmentName(head.topic, head.topic_id, head.partition, entry.base, entry.segment_id)
-        return named_row(self.bucket.keys, name, entry)
+        return row_from_head(self.bucket.keys, name, entry)
 
     def _select_authoritative(
         self, part: PartitionId, rows: dict[Uuid, CatalogSegment], head: Head | None, runs: Sequence[RunStart]
-    ) -> tuple[list[CatalogSegment], History]:
+    ) -> tuple[list[CatalogSegment], LogHistory]:
         """Return the authoritative segments and their history, by heads and claims or else by leader epochs."""
         if head is None and not runs:
-            last = newest(rows.values())
-            history = History() if last is None else self._history(part, list(rows.values()), last)
-            return without_contained(row for row in rows.values() if belongs(row, history.epochs)), history
+            last = newest_segment(rows.values())
+            history = LogHistory() if last is None else self._history(part, list(rows.values()), last)
+            return without_contained(row for row in rows.values() if is_within_epochs(row, history.epochs)), history
         entries = head.entries if head else ()
         # A segment in the head keeps its range even if its objects are missing: no other segment replaces it.
         missing = [self._row_from_head(head, entry) for entry in entries if head and entry.segment_id not in rows]
-        lineage = Lineage.of(head, runs, (row.remote.segment_id for row in missing))
-        chosen = choose([*rows.values(), *missing], lineage).counting
+        lineage = OverlapCriteria.of(head, runs, (row.remote.segment_id for row in missing))
+        chosen = resolve_overlaps([*rows.values(), *missing], lineage).authoritative
         authoritative = [row for row in chosen if row.remote.segment_id in rows]
-        last = newest(row for row in authoritative if row.remote.size_bytes)
-        return authoritative, History() if last is None else self._history(part, authoritative, last)
+        last = newest_segment(row for row in authoritative if row.remote.size_bytes)
+        return authoritative, LogHistory() if last is None else self._history(part, authoritative, last)
 
-    def _history(self, part: PartitionId, rows: Sequence[CatalogSegment], last: CatalogSegment) -> History:
+    def _history(self, part: PartitionId, rows: Sequence[CatalogSegment], last: CatalogSegment) -> LogHistory:
         """Return the history that *last* records. It never changes, so the catalog caches it."""
         key, segment_id = f"epochs/{part}", str(last.remote.segment_id)
         cached = json.loads(self.catalog.get(key) or "{}")
         if cached.get("segment") == segment_id and "open_from" in cached:
-            return History(tuple(EpochStart(epoch, start) for epoch, start in cached["epochs"]), cached["open_from"])
+            return LogHistory(tuple(EpochStart(epoch, start) for epoch, start in cached["epochs"]), cached["open_from"])
         others = sorted((row.remote for row in rows if row is not last), key=lambda segment: segment.base)
         try:
-            seed = seed_of(self.bucket, [*others, last.remote])
+            seed = load_seed(self.bucket, [*others, last.remote])
         except (KeyMissing, ObjectArchived) as error:
             log.warning(
                 "cannot read the partition's leader epoch checkpoint; using the epochs in its manifests: %s", error
             )
-            return History(told(rows), for_now=True)
+            return LogHistory(epochs_from_manifests(rows), is_provisional=True)
         found = [(entry.epoch, entry.start_offset) for entry in parse_epochs(seed.leader_epochs)]
         open_from = _open_from(seed)
         self.catalog.put(key, json.dumps({"segment": segment_id, "epochs": found, "open_from": open_from}))
-        return History(tuple(EpochStart(epoch, start) for epoch, start in found), open_from)
+        return LogHistory(tuple(EpochStart(epoch, start) for epoch, start in found), open_from)
 
     def _update_catalog(
         self,
@@ -182,18 +192,18 @@ class PartitionLook:
         rewritten = [row for row in authoritative if _differs(row, visible.get(row.remote.segment_id))]
         superseded = [row for key, row in rows.items() if key not in wanted and key not in known]
         if withdrawn or superseded:
-            self.catalog.deleting(*withdrawn, *superseded)
+            self.catalog.mark_delete_started(*withdrawn, *superseded)
         obsolete = [*hidden, *(row for row in withdrawn if row.remote.segment_id not in rows)]
         if obsolete:
-            self.catalog.deleted(*obsolete)
+            self.catalog.mark_delete_finished(*obsolete)
         new = [row for row in authoritative if row.remote.segment_id not in visible]
         if new or rewritten:
-            self.catalog.finished(*new, *rewritten)
+            self.catalog.mark_copy_finished(*new, *rewritten)
         end = max((row.remote.next_base for row in visible.values()), default=0)
         is_inserted = any(row.remote.base < end for row in new)
         return tuple(row.remote.segment_id for row in (*withdrawn, *rewritten)), bool(withdrawn) or is_inserted
 
-    def _end(self, broken: Sequence[Found], authoritative: Sequence[CatalogSegment], head: Head | None) -> int:
+    def _end(self, broken: Sequence[ListedSegment], authoritative: Sequence[CatalogSegment], head: Head | None) -> int:
         """Return the remote end offset: the end of the last segment ever committed, even if its data is missing."""
         end = authoritative[-1].remote.next_base if authoritative else 0
         if head is not None:
@@ -203,7 +213,7 @@ class PartitionLook:
                 end = max(end, self._end_of(found))
         return end
 
-    def _end_of(self, found: Found) -> int:
+    def _end_of(self, found: ListedSegment) -> int:
         key = self.bucket.keys.segment(found.name, ObjectKind.MANIFEST)
         try:
             return parse_manifest(self.bucket.store.get(key), key).next_base
@@ -212,14 +222,14 @@ class PartitionLook:
             return 0
 
 
-def _open_from(seed: Seed) -> int | None:
+def _open_from(seed: LogSeed) -> int | None:
     return next((first for first, _ in open_transactions(parse_snapshot(seed.snapshot))), None)
 
 
 def _durable_ranges(authoritative: Sequence[CatalogSegment], head: Head) -> tuple[tuple[int, int], ...]:
     named = {entry.segment_id for entry in head.entries}
     complete = [(row.remote.base, row.remote.next_base) for row in authoritative if row.remote.segment_id in named]
-    return tuple(runs([(0, head.released_to), *complete]))
+    return tuple(merge_spans([(0, head.released_to), *complete]))
 
 
 def _differs(row: CatalogSegment, seen: CatalogSegment | None) -> bool:
@@ -227,7 +237,7 @@ def _differs(row: CatalogSegment, seen: CatalogSegment | None) -> bool:
 
 
 def _build_view(
-    part: PartitionId, authoritative: Sequence[CatalogSegment], history: History, head: Head | None, end: int
+    part: PartitionId, authoritative: Sequence[CatalogSegment], history: LogHistory, head: Head | None, end: int
 ) -> ArchivedPartition:
     epochs = history.epochs
     first = authoritative[0].remote.base if authoritative else end
@@ -240,7 +250,7 @@ def _build_view(
         log_start=log_start,
         size_bytes=sum(segment.size_bytes for segment in live),
         leader_epoch=epochs[-1].epoch if epochs else None,
-        lost=tuple(holes(authoritative, log_start, end)),
+        lost=tuple(missing_ranges(authoritative, log_start, end)),
     )
     readable_to = max(live[-1].next_base, log_start) if live else log_start
     return ArchivedPartition(

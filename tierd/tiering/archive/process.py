@@ -6,13 +6,13 @@ from tierd.ipc.calls import Call
 from tierd.remote.nodes import read_nodes
 from tierd.remote.view import ArchivedTopic
 from tierd.tiering import messages as m
-from tierd.tiering.archive.keeper import Keeper
+from tierd.tiering.archive.keeper import BucketPoller
 from tierd.tiering.process import TiererProcess
 
 
-def register_poller_handlers(process: TiererProcess, poller: Keeper) -> None:
+def register_poller_handlers(process: TiererProcess, poller: BucketPoller) -> None:
     async def poll_topics(request: m.PollTopics, _: Call) -> m.TopicChanges:
-        return m.TopicChanges(*await poller.news())
+        return m.TopicChanges(*await poller.wait_for_changes())
 
     async def get_fleet(request: m.GetFleet, _: Call) -> m.Fleet:
         nodes = await asyncio.to_thread(lambda: tuple(read_nodes(poller.bucket.store, poller.bucket.keys)))
@@ -21,7 +21,7 @@ def register_poller_handlers(process: TiererProcess, poller: Keeper) -> None:
     process.rpc.register(m.PollTopics.handled_by(poll_topics), m.GetFleet.handled_by(get_fleet))
 
 
-def register_archive_handlers(process: TiererProcess, poller: Keeper) -> None:
+def register_archive_handlers(process: TiererProcess, poller: BucketPoller) -> None:
     async def open_archive(request: m.OpenArchive, _: Call) -> tuple[ArchivedTopic, ...]:
         topics = await poller.open()
         process.spawn(poller.run())

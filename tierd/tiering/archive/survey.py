@@ -22,12 +22,12 @@ from tierd.remote.owner import CLAIM, OwnerClaim
 from tierd.remote.store import ObjectInfo
 from tierd.remote.topics import TOPIC, TopicFile
 from tierd.remote.view import ArchivedPartition, ArchivedTopic, RemotePartition
-from tierd.tiering.archive.documents import Documents
-from tierd.tiering.archive.naming import Claimant, names_of
-from tierd.tiering.archive.partition import PartitionLook, Taken
-from tierd.tiering.catalog import ARCHIVE, Catalog
+from tierd.tiering.archive.documents import DocumentCache
+from tierd.tiering.archive.naming import NameCandidate, assign_names
+from tierd.tiering.archive.partition import PartitionInventory, PartitionScanner
+from tierd.tiering.catalog import ARCHIVE_ID, Catalog
 from tierd.tiering.choice import RunStart
-from tierd.tiering.intake import Found, list_segments
+from tierd.tiering.intake import ListedSegment, list_segments
 
 log = logging.getLogger(__name__)
 
@@ -45,45 +45,47 @@ class _Topic:
 
 
 @dataclass(slots=True)
-class Changes:
+class InventoryChanges:
     """The changes for readers that scans have made, including scans that failed partway."""
 
-    gone: list[Uuid] = field(default_factory=list)
+    removed: list[Uuid] = field(default_factory=list)
     """The segments that are no longer visible."""
     rearranged: set[PartitionId] = field(default_factory=set)
 
 
 @dataclass(slots=True)
-class Survey:
+class BucketInventory:
     """The known contents of a bucket, kept between scans. Only one scan may run at a time."""
 
     bucket: Bucket
     catalog: Catalog
     deleted: tuple[TopicFile, ...] = ()
     """The topic tombstones found by the last scan."""
-    left_of_deleted: frozenset[PartitionId] = frozenset()
+    deleted_with_objects: frozenset[PartitionId] = frozenset()
     """The partitions of deleted topics that still have objects."""
     heads: Mapping[PartitionId, Head] = field(default_factory=dict)
     """The heads found by the last successful scan."""
-    _claims: Documents[OwnerClaim] = field(init=False)
-    _files: Documents[TopicFile] = field(init=False)
-    _heads: Documents[Head] = field(init=False)
-    _partitions: dict[PartitionId, tuple[int, Taken]] = field(default_factory=dict)
+    _claims: DocumentCache[OwnerClaim] = field(init=False)
+    _files: DocumentCache[TopicFile] = field(init=False)
+    _heads: DocumentCache[Head] = field(init=False)
+    _partitions: dict[PartitionId, tuple[int, PartitionInventory]] = field(default_factory=dict)
     """The result for each partition, with a hash of its inputs."""
-    _changes: Changes = field(default_factory=Changes)
+    _changes: InventoryChanges = field(default_factory=InventoryChanges)
 
     def __post_init__(self) -> None:
         store = self.bucket.store
-        self._claims = Documents(lambda key: CLAIM.get(store, key)[0])
-        self._files = Documents(lambda key: TOPIC.get(store, key)[0])
-        self._heads = Documents(lambda key: load_head(store, self.bucket.keys, key, before=self._heads.last(key))[0])
+        self._claims = DocumentCache(lambda key: CLAIM.get(store, key)[0])
+        self._files = DocumentCache(lambda key: TOPIC.get(store, key)[0])
+        self._heads = DocumentCache(
+            lambda key: load_head(store, self.bucket.keys, key, before=self._heads.last(key))[0]
+        )
 
-    def changes(self) -> Changes:
+    def take_changes(self) -> InventoryChanges:
         """Return and reset the accumulated changes. Do not call this during a scan."""
-        found, self._changes = self._changes, Changes()
+        found, self._changes = self._changes, InventoryChanges()
         return found
 
-    def look(self, *, by_heads: bool = False) -> dict[Uuid, ArchivedTopic]:
+    def scan(self, *, by_heads: bool = False) -> dict[Uuid, ArchivedTopic]:
         """Scan the bucket and return all topics.
 
         With *by_heads*, partitions with an unchanged head are not listed again, provided that every partition has a
@@ -91,9 +93,9 @@ class Survey:
         """
         self._check_archive()
         keys = self.bucket.keys
-        claims = [claim for _, claim in sorted(self._claims.look(self._listed(keys.owner_folder, OwnerKey)).items())]
-        files = self._files.look(self._listed(keys.topics_folder, TopicFileKey))
-        heads = self._heads.look(self._listed(keys.partitions_folder, HeadKey))
+        claims = [claim for _, claim in sorted(self._claims.refresh(self._listed(keys.owner_folder, OwnerKey)).items())]
+        files = self._files.refresh(self._listed(keys.topics_folder, TopicFileKey))
+        heads = self._heads.refresh(self._listed(keys.partitions_folder, HeadKey))
         by_head = {
             PartitionId(head.topic_id, head.partition): head
             for key, head in heads.items()
@@ -106,7 +108,7 @@ class Survey:
         own = [file for key, file in files.items() if key == keys.topic_file(file.topic, file.topic_id)]
         self.deleted = tuple(file for file in own if file.deleted_ms is not None)
         deleted_ids = {file.topic_id for file in self.deleted}
-        self.left_of_deleted = frozenset(part for part in by_part if part.topic_id in deleted_ids)
+        self.deleted_with_objects = frozenset(part for part in by_part if part.topic_id in deleted_ids)
         topics = _topics(own, by_head.values(), by_part)
         if not topics and self.catalog.partitions():
             raise RemoteUnavailable(
@@ -120,20 +122,20 @@ class Survey:
         self._drop({row.part for row in self.catalog.partitions()} - set(scanned))
         return _build_topics(topics, scanned)
 
-    def settled(self, part: PartitionId) -> tuple[Head | None, tuple[Span, ...]]:
+    def durable_ranges(self, part: PartitionId) -> tuple[Head | None, tuple[Span, ...]]:
         """Return the partition's head and its `PartitionInventory.durable_ranges`. Thread-safe."""
         entry = self._partitions.get(part)
-        return (None, ()) if entry is None else (entry[1].head, entry[1].settled)
+        return (None, ()) if entry is None else (entry[1].head, entry[1].durable_ranges)
 
-    def has_passed(self, part: PartitionId, start: int, stop: int) -> bool:
+    def is_uploaded_past(self, part: PartitionId, start: int, stop: int) -> bool:
         """Return whether the remote end offset is at or after the end of [start, stop). Thread-safe."""
         entry = self._partitions.get(part)
-        return entry is not None and stop <= entry[1].shown.log_end
+        return entry is not None and stop <= entry[1].view.log_end
 
     @property
     def has_owner(self) -> bool:
         """Whether a scan has found an archive id, which means that tierd has initialized the bucket."""
-        return self.catalog.get(ARCHIVE) is not None
+        return self.catalog.get(ARCHIVE_ID) is not None
 
     @property
     def unreadable(self) -> tuple[str, ...]:
@@ -141,7 +143,7 @@ class Survey:
         return (*self._claims.unreadable, *self._files.unreadable, *self._heads.unreadable)
 
     @property
-    def trouble(self) -> str | None:
+    def error(self) -> str | None:
         """A description of what the last scan could not read, or None."""
         if missing := sorted(self.catalog.key_uses().keys() - self.bucket.ring.ids):
             return (
@@ -152,32 +154,32 @@ class Survey:
         return None
 
     def _check_archive(self) -> None:
-        found, known = read_archive(self.bucket.store, self.bucket.keys), self.catalog.get(ARCHIVE)
+        found, known = read_archive(self.bucket.store, self.bucket.keys), self.catalog.get(ARCHIVE_ID)
         check_archive(found, None if known is None else Uuid.parse(known), self.bucket.url)
         if found is not None and known is None:
-            self.catalog.put(ARCHIVE, str(found.archive_id))
+            self.catalog.put(ARCHIVE_ID, str(found.archive_id))
 
     def _listed(self, folder: str, kind: type) -> list[ObjectInfo]:
         keys = self.bucket.keys
         return [info for info in self.bucket.store.list(folder) if isinstance(keys.parse(info.key), kind)]
 
-    def _unchanged(self, heads: Mapping[PartitionId, Head]) -> dict[PartitionId, Taken]:
+    def _unchanged(self, heads: Mapping[PartitionId, Head]) -> dict[PartitionId, PartitionInventory]:
         if self._partitions.keys() - heads.keys():
             return {}
         return {
             part: inventory
             for part, (_, inventory) in self._partitions.items()
-            if heads[part] is self.heads.get(part) and not inventory.for_now
+            if heads[part] is self.heads.get(part) and not inventory.is_provisional
         }
 
-    def _segments(self, only: Iterable[Head] | None) -> dict[PartitionId, list[Found]]:
+    def _segments(self, only: Iterable[Head] | None) -> dict[PartitionId, list[ListedSegment]]:
         """List the segments of all topics, or *only* of the given partitions, by partition and offset."""
         store, keys = self.bucket.store, self.bucket.keys
         if only is None:
             folders = [item for item in store.list_folders(keys.prefix) if keys.parse_topic_folder(item) is not None]
         else:
             folders = [keys.partition_folder(head.topic, head.topic_id, head.partition) for head in only]
-        by_part: dict[PartitionId, list[Found]] = defaultdict(list)
+        by_part: dict[PartitionId, list[ListedSegment]] = defaultdict(list)
         for found in self._map_in_threads(lambda folder: list_segments(store, keys, folder), folders):
             for item in found:
                 if item.part.partition < MAX_PARTITIONS:  # every lower partition number must be served too
@@ -185,19 +187,19 @@ class Survey:
         return by_part
 
     def _scan_partition(
-        self, part: PartitionId, listed: list[Found], head: Head | None, claims: Iterable[OwnerClaim]
-    ) -> Taken:
+        self, part: PartitionId, listed: list[ListedSegment], head: Head | None, claims: Iterable[OwnerClaim]
+    ) -> PartitionInventory:
         firsts = [(claim.epoch, claim.first_append(part)) for claim in claims]
         runs = [RunStart(epoch, first) for epoch, first in firsts if first is not None]
         objects = [(info.key, info.size, info.etag) for found in listed for info in found.objects.values()]
         inputs_hash = hash((tuple(objects), tuple(runs), self._etag_of(head) or head))
         before = self._partitions.get(part)
-        if before is not None and before[0] == inputs_hash and not before[1].for_now:
+        if before is not None and before[0] == inputs_hash and not before[1].is_provisional:
             return before[1]
-        inventory = PartitionLook(self.bucket, self.catalog).take(part, listed, head, runs)
-        self._record_offsets(part, listed[0].name.topic if listed else head.topic if head else "", inventory.shown)
+        inventory = PartitionScanner(self.bucket, self.catalog).scan(part, listed, head, runs)
+        self._record_offsets(part, listed[0].name.topic if listed else head.topic if head else "", inventory.view)
         self._partitions[part] = inputs_hash, inventory
-        self._changes.gone += inventory.gone
+        self._changes.removed += inventory.removed
         if inventory.rearranged:
             self._changes.rearranged.add(part)
         return inventory
@@ -206,7 +208,7 @@ class Survey:
         """Record the log start and end offsets in the catalog, for `tierd status` without a running daemon."""
         row = self.catalog.partition(part)
         if row is None:
-            self.catalog.know(part, topic)
+            self.catalog.ensure_partition(part, topic)
         if view.log_start > (row.log_start or 0 if row else 0):
             self.catalog.set_log_start(part, view.log_start)
         if view.log_end > (row.copied_to or 0 if row else 0):
@@ -222,11 +224,11 @@ class Survey:
         for part in parts:
             rows = self.catalog.segments(part)
             if rows:
-                self.catalog.deleting(*rows)
-                self.catalog.deleted(*rows)
+                self.catalog.mark_delete_started(*rows)
+                self.catalog.mark_delete_finished(*rows)
             self.catalog.drop_partition(part)
             self._partitions.pop(part, None)
-            self._changes.gone += [row.remote.segment_id for row in rows]
+            self._changes.removed += [row.remote.segment_id for row in rows]
             self._changes.rearranged.add(part)
 
     def _map_in_threads(self, work: Callable[[Item], Result], items: Iterable[Item]) -> list[Result]:
@@ -235,7 +237,7 @@ class Survey:
 
 
 def _topics(
-    files: Iterable[TopicFile], heads: Iterable[Head], parts: Mapping[PartitionId, list[Found]]
+    files: Iterable[TopicFile], heads: Iterable[Head], parts: Mapping[PartitionId, list[ListedSegment]]
 ) -> dict[Uuid, _Topic]:
     """Return the topics that are not deleted. The partition count is the highest that any source implies."""
     found: dict[Uuid, _Topic] = {}
@@ -254,16 +256,18 @@ def _topics(
     return found
 
 
-def _build_topics(topics: Mapping[Uuid, _Topic], inventories: Mapping[PartitionId, Taken]) -> dict[Uuid, ArchivedTopic]:
+def _build_topics(
+    topics: Mapping[Uuid, _Topic], inventories: Mapping[PartitionId, PartitionInventory]
+) -> dict[Uuid, ArchivedTopic]:
     newest: dict[Uuid, int] = defaultdict(int)
     for part, item in inventories.items():
         newest[part.topic_id] = max(newest[part.topic_id], item.newest_ms)
     created = {topic_id: item.file.created_ms for topic_id, item in topics.items() if item.file is not None}
     candidates = [
-        Claimant(item.topic, topic_id, max(newest[topic_id], created.get(topic_id, 0)))
+        NameCandidate(item.topic, topic_id, max(newest[topic_id], created.get(topic_id, 0)))
         for topic_id, item in topics.items()
     ]
-    names = names_of(candidates)
+    names = assign_names(candidates)
     return {
         topic_id: ArchivedTopic(
             name=names[topic_id],
@@ -278,9 +282,9 @@ def _build_topics(topics: Mapping[Uuid, _Topic], inventories: Mapping[PartitionI
     }
 
 
-def _partition_view(part: PartitionId, inventories: Mapping[PartitionId, Taken]) -> ArchivedPartition:
+def _partition_view(part: PartitionId, inventories: Mapping[PartitionId, PartitionInventory]) -> ArchivedPartition:
     """Return the partition's view, which is empty if nothing was ever uploaded."""
     if part in inventories:
-        return inventories[part].shown
+        return inventories[part].view
     empty = RemotePartition(id=part, start=None, copied_to=None, log_start=None, size_bytes=0, leader_epoch=None)
     return ArchivedPartition(remote=empty, log_start=0, readable_to=0, log_end=0, epochs=())

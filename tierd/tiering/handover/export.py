@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
-from tierd.base.errors import CorruptFile, StartRefused, Usage
+from tierd.base.errors import CorruptFile, StartRefused, UsageError
 from tierd.base.ids import PartitionId
 from tierd.config.resolve import LOCAL_ONLY_TOPICS
 from tierd.remote.errors import NotFound
@@ -14,7 +14,7 @@ from tierd.remote.open import Bucket
 from tierd.remote.topics import TopicFile
 from tierd.storage.batch import encode_batch
 from tierd.storage.records import Record
-from tierd.tiering.archive.survey import Survey
+from tierd.tiering.archive.survey import BucketInventory
 from tierd.tiering.handover.records import (
     PartitionState,
     SegmentState,
@@ -75,7 +75,7 @@ class DeletedPartition:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Export:
+class ExportPlan:
     partitions: tuple[ExportedPartition, ...]
     deleted: tuple[DeletedPartition, ...]
 
@@ -92,26 +92,26 @@ class Export:
 
 
 @dataclass(frozen=True, slots=True)
-class Unreadable:
+class SkippedSegment:
     """A segment that is left out: its manifest is missing or corrupt, or Kafka would reject it."""
 
     key: str
     reason: str
 
 
-def plan_export(inventory: Survey, wanted: Sequence[str]) -> Export:
+def plan_export(inventory: BucketInventory, wanted: Sequence[str]) -> ExportPlan:
     """Plan the export of the *wanted* topics, or of all topics and topic deletions if *wanted* is empty.
 
     Topics that Kafka never tiers, such as `__remote_log_metadata` itself, are excluded. Raises UsageError for an
     unknown topic, StartRefused for an empty bucket, WrongBucket, RemoteUnavailable, DiskFull.
     """
-    found = {topic.name: topic for topic in inventory.look().values()}
+    found = {topic.name: topic for topic in inventory.scan().values()}
     if not found and not inventory.deleted:
         raise StartRefused(f"{inventory.bucket.url} contains no segments; check --remote")
     found = {name: topic for name, topic in found.items() if name not in LOCAL_ONLY_TOPICS}
     for name in wanted:
         if name not in found:
-            raise Usage(
+            raise UsageError(
                 f"{inventory.bucket.url} has no topic {name!r}, or it is an internal topic that Kafka does not tier"
             )
     partitions = [
@@ -127,21 +127,21 @@ def plan_export(inventory: Survey, wanted: Sequence[str]) -> Export:
         for number, view in enumerate(topic.partitions)
     ]
     deleted = () if wanted else tuple(_deleted(inventory))
-    return Export(partitions=tuple(partitions), deleted=deleted)
+    return ExportPlan(partitions=tuple(partitions), deleted=deleted)
 
 
-def _segments(inventory: Survey, part: PartitionId) -> tuple[RemoteSegment, ...]:
+def _segments(inventory: BucketInventory, part: PartitionId) -> tuple[RemoteSegment, ...]:
     rows = inventory.catalog.segments(part, CopyState.COPY_FINISHED)
     return tuple(sorted((row.remote for row in rows if row.remote.size_bytes), key=lambda segment: segment.base))
 
 
-def _deleted(inventory: Survey) -> Iterator[DeletedPartition]:
+def _deleted(inventory: BucketInventory) -> Iterator[DeletedPartition]:
     for file in sorted(
         (tombstone for tombstone in inventory.deleted if tombstone.topic not in LOCAL_ONLY_TOPICS), key=_order
     ):
         for number in range(file.partitions):
             part = PartitionId(file.topic_id, number)
-            has_objects = part in inventory.left_of_deleted
+            has_objects = part in inventory.deleted_with_objects
             yield DeletedPartition(
                 part=part, topic=file.topic, deleted_ms=file.deleted_ms or 0, has_objects=has_objects
             )
@@ -152,34 +152,34 @@ def _order(file: TopicFile) -> tuple[str, str]:
 
 
 @dataclass(frozen=True, slots=True)
-class Made:
+class ExportedValues:
     """The record values for each partition of `__remote_log_metadata`, in the order in which Kafka must read them."""
 
     values: dict[int, list[bytes]]
-    unreadable: tuple[Unreadable, ...]
+    unreadable: tuple[SkippedSegment, ...]
 
 
-def make_values(
+def encode_values(
     bucket: Bucket,
-    export: Export,
+    export: ExportPlan,
     *,
     partitions: int,
     node_id: int,
     now_ms: int,
     threads: int,
     progress: Callable[[int], None],
-) -> Made:
+) -> ExportedValues:
     """Read every manifest and encode the records. Raises RemoteUnavailable. *node_id* is recorded as the broker that
     deleted topics. *progress* receives the number of manifests read."""
     values: dict[int, list[bytes]] = defaultdict(list)
-    unreadable: list[Unreadable] = []
+    unreadable: list[SkippedSegment] = []
     done = 0
     with ThreadPoolExecutor(threads, "manifests") as pool:
         for partition in export.partitions:
             out = values[metadata_partition(partition.part, partitions)]
             manifests = pool.map(lambda row: _read(bucket, row), partition.segments)
             for segment, manifest in zip(partition.segments, manifests, strict=True):
-                if isinstance(manifest, Unreadable):
+                if isinstance(manifest, SkippedSegment):
                     unreadable.append(manifest)
                 else:
                     out += segment_copied(manifest)
@@ -193,21 +193,21 @@ def make_values(
             partition_deleted(deleted.topic, deleted.part, state, node_id, deleted.deleted_ms)
             for state in deleted.states
         )
-    return Made(values, tuple(unreadable))
+    return ExportedValues(values, tuple(unreadable))
 
 
-def _read(bucket: Bucket, segment: RemoteSegment) -> Manifest | Unreadable:
+def _read(bucket: Bucket, segment: RemoteSegment) -> Manifest | SkippedSegment:
     try:
         manifest = parse_manifest(bucket.store.get(segment.manifest_key), segment.manifest_key)
     except (NotFound, CorruptFile) as error:
-        return Unreadable(segment.manifest_key, str(error))
+        return SkippedSegment(segment.manifest_key, str(error))
     if not manifest.epochs:  # Kafka's RemoteLogSegmentMetadata cannot be constructed without one
         reason = "the segment has message format v0 or v1, and Kafka cannot tier it without leader epochs"
-        return Unreadable(segment.manifest_key, f"{reason}; use `tierd restore` for this topic")
+        return SkippedSegment(segment.manifest_key, f"{reason}; use `tierd restore` for this topic")
     return manifest
 
 
-def batches(values: Sequence[bytes], now_ms: int) -> list[bytes]:
+def encode_batches(values: Sequence[bytes], now_ms: int) -> list[bytes]:
     """Encode the batches of one partition. The records get the current time, because they are new to Kafka."""
     encoded = []
     for start in range(0, len(values), _BATCH_RECORDS):

@@ -20,7 +20,7 @@ from tierd.base.clock import Clock
 from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.ids import PartitionId, Uuid
-from tierd.base.spans import runs, uncovered
+from tierd.base.spans import merge_spans, uncovered
 from tierd.remote.errors import ClaimLost
 from tierd.remote.failures import BUCKET_ERRORS, is_permanent
 from tierd.remote.heads import Head
@@ -38,11 +38,11 @@ from tierd.tiering.importing.source import CLEANUP_POLICY, Notice, SourcePartiti
 from tierd.tiering.importing.staging import Upload, Workspace
 from tierd.tiering.importing.topic_ids import SourceTopic, group_by_topic
 from tierd.tiering.lifecycle import CopyState
-from tierd.tiering.losses import faults
-from tierd.tiering.options import Identity, OpenRequest, TiererOptions, TopicState
-from tierd.tiering.tierer import Tierer
-from tierd.tiering.untouched import Untouched
-from tierd.tiering.verbs import Outcome, Report, VerbProgress, outcome_of, unclaimed
+from tierd.tiering.losses import fetch_faults
+from tierd.tiering.options import OpenRequest, RunIdentity, TiererOptions, TopicState
+from tierd.tiering.tierer import OwnTierer
+from tierd.tiering.untouched import ExternalLocalTier
+from tierd.tiering.verbs import CommandProgress, Outcome, ProgressCallback, outcome_of, result_if_unclaimed
 
 Result = TypeVar("Result")
 
@@ -62,7 +62,9 @@ class _ImportOwnership(BucketClaimOwnership):
             new = replace(new, log_start=row.log_start)
         if plan is not None:
             lost = (
-                span for start, stop in runs((*new.lost, *plan.lost)) for span in uncovered(plan.intact, start, stop)
+                span
+                for start, stop in merge_spans((*new.lost, *plan.lost))
+                for span in uncovered(plan.intact, start, stop)
             )
             new = replace(new, lost=tuple(lost))
         return new
@@ -75,12 +77,12 @@ async def run_import(
     bucket: Bucket,
     catalog: Catalog,
     sources: Sources,
-    identity: Identity,
-    on_progress: Report,
+    identity: RunIdentity,
+    on_progress: ProgressCallback,
 ) -> ImportReport:
     """Import *sources*, then close the bucket and the catalog. Raises StartRefused if the bucket has another owner, or
     holds a different history of a partition."""
-    tierer = Tierer(options, clock, bucket, catalog, Untouched(), disk=disk, ownership=_ImportOwnership)
+    tierer = OwnTierer(options, clock, bucket, catalog, ExternalLocalTier(), disk=disk, ownership=_ImportOwnership)
     importer = _Importer(tierer, disk, ImportReport(warnings=list(sources.warnings)))
     progress = asyncio.ensure_future(importer.show_progress(on_progress))
     try:
@@ -95,13 +97,13 @@ async def run_import(
 class _Importer:
     """Runs on the event loop; reads and uploads run in its threads."""
 
-    def __init__(self, tierer: Tierer, disk: Disk, report: ImportReport) -> None:
+    def __init__(self, tierer: OwnTierer, disk: Disk, report: ImportReport) -> None:
         self.report = report
         self._tierer = tierer
-        assert isinstance(tierer.state.ownership, _ImportOwnership)
-        self._ownership = tierer.state.ownership
-        self._state = tierer.state
-        self._catalog = tierer.state.catalog
+        assert isinstance(tierer.context.ownership, _ImportOwnership)
+        self._ownership = tierer.context.ownership
+        self._state = tierer.context
+        self._catalog = tierer.context.catalog
         self._disk = disk
         self._staging = self._state.options.state_dir / _STAGING
         self._threads = ThreadPoolExecutor(self._state.options.remote.copy_threads, "import")
@@ -113,19 +115,19 @@ class _Importer:
         self._threads.shutdown(cancel_futures=True)
         shutil.rmtree(self._staging, ignore_errors=True)
 
-    async def show_progress(self, show: Report) -> None:
+    async def show_progress(self, show: ProgressCallback) -> None:
         while True:
             pending = [upload for uploads in self._pending.values() for upload in uploads]
             done, done_bytes = self.report.segments, self.report.size_bytes
             total_bytes = done_bytes + sum(upload.size_bytes for upload in pending)
-            show(VerbProgress(done, done + len(pending), self._tierer.copying.totals.bytes, total_bytes))
+            show(CommandProgress(done, done + len(pending), self._tierer.scheduler.totals.bytes, total_bytes))
             await asyncio.sleep(_PROGRESS_S)
 
-    async def run(self, topics: list[SourceTopic], identity: Identity) -> None:
+    async def run(self, topics: list[SourceTopic], identity: RunIdentity) -> None:
         shutil.rmtree(self._staging, ignore_errors=True)
         self._staging.mkdir()
         await self._claim(topics, identity)
-        if (refused := unclaimed(self._state.claim)) is not None:
+        if (refused := result_if_unclaimed(self._state.claim)) is not None:
             detail = self._fatal_error or refused.detail
             self.report.fail(refused.outcome, detail)
             self.report.errors += (Notice(p.name, f"not imported: {detail}") for t in topics for p in t.partitions)
@@ -145,7 +147,7 @@ class _Importer:
         if await self._publish():
             await self._delete_superseded()
 
-    async def _claim(self, topics: list[SourceTopic], identity: Identity) -> None:
+    async def _claim(self, topics: list[SourceTopic], identity: RunIdentity) -> None:
         """The tierer gets views without segments: it compares leader epochs with the archive, but copies nothing."""
         views = []
         for topic in topics:
@@ -169,7 +171,7 @@ class _Importer:
                 identity=identity,
                 recover=False,
                 claimed=None,
-                only_copies=True,
+                is_import=True,
             )
         )
 
@@ -179,7 +181,7 @@ class _Importer:
             rows = self._catalog.segments(partition.part, CopyState.COPY_FINISHED)
             rows.sort(key=lambda row: (row.remote.base, row.owner_epoch or 0))
             if superseded := [old for old, new in pairwise(rows) if old.remote.base == new.remote.base]:
-                self._catalog.deleting(*superseded)
+                self._catalog.mark_delete_started(*superseded)
 
     async def _register(self, topic: SourceTopic) -> Uuid:
         """Record the topic's id and topic file. Settings that the bucket already has are kept."""
@@ -203,7 +205,7 @@ class _Importer:
         """Start again if a running broker replaces a file, or if the copier finds damage within a segment."""
         view = _view(partition, part)
         self._state.views.put(view)
-        self._catalog.know(part, partition.name.topic, partition.settings.tierd_delete_delay_ms)
+        self._catalog.ensure_partition(part, partition.name.topic, partition.settings.tierd_delete_delay_ms)
         deep = False
         for attempt in range(1, _ATTEMPTS + 1):
             try:
@@ -231,13 +233,13 @@ class _Importer:
             await self._report_missing_objects(view.id, plan, archived)
         if partition.cleanup_policy == "delete" and not plan.errors:
             self._report_sparse_segments(view.id, plan)
-        self._ownership.completed[view.id] = replace(plan, uploads=[], intact=runs(plan.intact))
-        self._catalog.touch_head(view.id)
+        self._ownership.completed[view.id] = replace(plan, uploads=[], intact=merge_spans(plan.intact))
+        self._catalog.mark_head_dirty(view.id)
         self.report.add_plan(partition.name, log, plan)
 
     def _check_archived(self, part: PartitionId) -> ArchivedLog:
         archived, bucket = read_archived_log(self._catalog, part), self._state.bucket
-        return replace(archived, damaged=faults(bucket.store, bucket.keys, archived.segments))
+        return replace(archived, damaged=fetch_faults(bucket.store, bucket.keys, archived.segments))
 
     async def _upload(self, view: PartitionView, upload: Upload, workspace: Workspace) -> None:
         staged = await self._retried(partial(workspace.stage, upload, self._state.bucket))
@@ -245,8 +247,8 @@ class _Importer:
             return
         directory, segment = staged
         replaced = set() if upload.replaces is None else {upload.replaces.remote.segment_id}
-        copy = partial(self._tierer.copying.tries.run, replace(view, directory=directory), segment, replaced)
-        self._state.losses.mended(view.id, await self._retried(copy))
+        copy = partial(self._tierer.scheduler.runner.run, replace(view, directory=directory), segment, replaced)
+        self._state.losses.clear(view.id, await self._retried(copy))
         self.report.segments += 1
         self.report.size_bytes += segment.size_bytes
         self.report.replaced += len(replaced)
@@ -279,7 +281,7 @@ class _Importer:
             if is_permanent(error) or self._fatal_error or attempt == _ATTEMPTS:
                 break
             await self._back_off(attempt)
-        refused = unclaimed(self._state.claim)
+        refused = result_if_unclaimed(self._state.claim)
         outcome = outcome_of(error) if refused is None else refused.outcome
         self.report.fail(outcome, f"cannot write a partition head or topic file: {error}")
         return False
@@ -287,7 +289,7 @@ class _Importer:
     async def _delete_superseded(self) -> None:
         """No head refers to these objects, so a failure costs only space. The next import tries again."""
         state, now_ms = self._state, self._state.now_ms()
-        rows = deletion.due(self._catalog, now_ms)
+        rows = deletion.due_deletes(self._catalog, now_ms)
         delete = partial(deletion.delete_segments, state.bucket, self._catalog, state.refusals, rows, now_ms=now_ms)
         try:
             failed = len(rows) - await self._blocking(delete)

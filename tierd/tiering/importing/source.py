@@ -6,14 +6,14 @@ from fnmatch import fnmatchcase
 from itertools import pairwise
 from pathlib import Path
 
-from tierd.base.errors import CorruptFile, StartRefused, Usage
+from tierd.base.errors import CorruptFile, StartRefused, UsageError
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.config.resolve import LOCAL_ONLY_TOPICS, Source, TopicDefaults
 from tierd.config.topic import TopicSettings
 from tierd.storage import names
 from tierd.storage.checkpoints import read_checkpoint
 from tierd.storage.errors import UnknownFormat
-from tierd.storage.identity import kafka_cluster_id, topic_id_of
+from tierd.storage.identity import kafka_cluster_id, read_topic_id
 from tierd.storage.inspection import (
     Hole,
     LogDirectoryListing,
@@ -84,12 +84,12 @@ def find_sources(
         directories = {name: path for name, path in listing.partitions.items() if wanted(name.topic)}
         for partition in _describe(log_dir, directories, defaults, include_active):
             if (other := found.setdefault(partition.name, partition)) is not partition:
-                raise Usage(
+                raise UsageError(
                     f"{other.name} is in both {other.directory.parent} and {log_dir}; import one directory at a time"
                 )
         ignored += (notice for notice in _without_directory(log_dir, listing) if wanted(notice.name.topic))
     if not found:
-        raise Usage(f"{', '.join(map(str, log_dirs))}: there is no partition to import")
+        raise UsageError(f"{', '.join(map(str, log_dirs))}: there is no partition to import")
     warnings = [notice for notice in ignored if notice.name not in found]
     for name in [name for name, partition in found.items() if not partition.settings.remote_storage_enable]:
         warnings.append(Notice(name, "not imported because of remote.storage.enable=false"))
@@ -124,7 +124,7 @@ def _describe(
         yield SourcePartition(
             name=name,
             directory=directory,
-            kafka_topic_id=topic_id_of(directory),
+            kafka_topic_id=read_topic_id(directory),
             cluster_id=cluster_id,
             settings=defaults.resolve(name.topic, adopted=True),
             cleanup_policy=_configured_policy(defaults, name.topic),

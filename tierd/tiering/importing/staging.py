@@ -16,7 +16,7 @@ from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.remote.open import Bucket
 from tierd.storage import names
-from tierd.storage.aborted import AbortedEntries
+from tierd.storage.aborted import AbortedTransactions
 from tierd.storage.header import BatchHeader
 from tierd.storage.index import MAX_RELATIVE
 from tierd.storage.names import Suffix
@@ -25,7 +25,7 @@ from tierd.storage.snapshot import open_transactions, parse_snapshot
 from tierd.storage.txnindex import AbortedEntry, encode_txn_index
 from tierd.storage.view import SegmentView
 from tierd.tiering.importing.source import SourceLog, SourceSegment
-from tierd.tiering.restore.pieces import whole
+from tierd.tiering.restore.pieces import whole_segment
 from tierd.tiering.restore.segment import fetch_segment
 from tierd.tiering.rows import CatalogSegment
 from tierd.tiering.snapshots import snapshot_at
@@ -101,7 +101,7 @@ class Workspace:
         aborted = [entry for source in upload.sources for entry in _aborted(source.extent.files.path(Suffix.TXN_INDEX))]
         if upload.merge and upload.replaces is not None:
             _recreate(self._fetched)
-            fetch_segment(bucket, self._disk, self._fetched, [whole(upload.replaces.remote)], 0, lambda _: None)
+            fetch_segment(bucket, self._disk, self._fetched, [whole_segment(upload.replaces.remote)], 0, lambda _: None)
             ranges = _merge(self._fetched / names.log_file(upload.start), upload)
             aborted += _aborted(self._fetched / names.txn_index_file(upload.start))
         if ranges is None:
@@ -192,7 +192,7 @@ def _recreate(directory: Path) -> None:
 
 def _aborted(path: Path) -> list[AbortedEntry]:
     try:
-        return list(AbortedEntries.from_bytes(path.read_bytes(), 0, str(path), None).since(0))
+        return list(AbortedTransactions.from_bytes(path.read_bytes(), 0, str(path), None).since(0))
     except (FileNotFoundError, CorruptFile):
         return []
 

@@ -16,16 +16,16 @@ from dataclasses import dataclass, field
 from tierd.base.ids import PartitionId
 from tierd.storage.txnindex import AbortedEntry
 from tierd.storage.view import AbortedTxn
-from tierd.tiering.reader.indexes import RemoteIndexes
+from tierd.tiering.reader.indexes import RemoteIndexCache
 from tierd.tiering.segments import RemoteSegment, SegmentSource
 
-MEMO_PARTITIONS = 1024
-LOOKS_AT_ONCE = 64
+MAX_CACHED_PARTITIONS = 1024
+LOOKUPS_PER_YIELD = 64
 """This many catalog lookups take about a millisecond."""
 
 
 @dataclass(slots=True)
-class Collected:
+class AbortedTxnCollector:
     """Collects the aborted transactions that overlap offsets [start, stop)."""
 
     start: int
@@ -56,7 +56,7 @@ class _ScannedRange:
     before_gaps: list[RemoteSegment] = field(default_factory=list)
 
 
-class TxnSegments:
+class TxnIndexLocator:
     """Caches which segments have a transaction index, to avoid a catalog query for every segment on every fetch.
 
     Committed segments never change and new ones are appended, so the results stay valid. Callers skip a base offset
@@ -68,13 +68,13 @@ class TxnSegments:
         self._source = source
         self._scanned: OrderedDict[PartitionId, _ScannedRange] = OrderedDict()
 
-    async def after(self, part: PartitionId, base: int) -> list[int]:
+    async def bases_from(self, part: PartitionId, base: int) -> list[int]:
         """Return the ascending base offsets, from *base* on, of the segments that have a transaction index."""
         scanned = self._scanned.get(part)
         if scanned is None or base < scanned.start:
             scanned = self._scanned[part] = _ScannedRange(base, base, array("q"), base)
         self._scanned.move_to_end(part)
-        while len(self._scanned) > MEMO_PARTITIONS:
+        while len(self._scanned) > MAX_CACHED_PARTITIONS:
             self._scanned.popitem(last=False)
         lookups = 0
         while (segment := self._source.next_after(part, scanned.stop)) is not None:
@@ -88,11 +88,11 @@ class TxnSegments:
             )
             scanned.stop = segment.base + 1  # in archive mode, segments may overlap
             lookups += 1
-            if lookups % LOOKS_AT_ONCE == 0:
+            if lookups % LOOKUPS_PER_YIELD == 0:
                 await asyncio.sleep(0)
         return scanned.bases[bisect_left(scanned.bases, base) :].tolist()
 
-    def before_hole(self, part: PartitionId, base: int) -> RemoteSegment | None:
+    def segment_before_gap(self, part: PartitionId, base: int) -> RemoteSegment | None:
         """Return the first segment from *base* on that is followed by a gap. Call this directly after `bases_from`."""
         scanned = self._scanned.get(part)
         if scanned is None:
@@ -104,15 +104,20 @@ class TxnSegments:
         self._scanned.pop(part, None)
 
 
-async def collect(
-    first: RemoteSegment, start: int, stop: int, locator: TxnSegments, source: SegmentSource, indexes: RemoteIndexes
+async def collect_aborted(
+    first: RemoteSegment,
+    start: int,
+    stop: int,
+    locator: TxnIndexLocator,
+    source: SegmentSource,
+    indexes: RemoteIndexCache,
 ) -> tuple[AbortedTxn, ...]:
     """Return the aborted transactions for offsets [start, stop), which begin in segment *first*."""
-    collected, load = Collected(start, stop), indexes.aborted
+    collected, load = AbortedTxnCollector(start, stop), indexes.aborted
     if first.layout.transaction is not None and collected.add(await load(first)):
         return tuple(collected.found)
-    bases = await locator.after(first.part, first.base)
-    before_gap = locator.before_hole(first.part, first.base)
+    bases = await locator.bases_from(first.part, first.base)
+    before_gap = locator.segment_before_gap(first.part, first.base)
     for base in bases:
         segment = source.covering(first.part, base) if base > first.base else None
         if segment is not None and segment.layout.transaction is not None and collected.add(await load(segment)):
@@ -120,5 +125,5 @@ async def collect(
                 return tuple(collected.found)
             break
     if before_gap is not None:
-        collected.add(await indexes.torn(before_gap))
+        collected.add(await indexes.aborted_by_gap(before_gap))
     return tuple(dict.fromkeys(collected.found))

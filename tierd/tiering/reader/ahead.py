@@ -9,52 +9,52 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from tierd.base.ids import PartitionId, Uuid
-from tierd.tiering.reader.extents import Boundaries, Extent, ExtentMap, next_extent
-from tierd.tiering.reader.pace import Habit
+from tierd.tiering.reader.extents import BatchBoundaries, Extent, ExtentMap, next_extent
+from tierd.tiering.reader.pace import ReadHistory
 from tierd.tiering.segments import RemoteSegment
 
 ACTIVE_MS = 10_000
 """A sequential reader that is idle for longer loses its share of the read-ahead budget."""
 
-MOST_AHEAD = 16
+MAX_PLANNED_SEGMENTS = 16
 """Limits planning work: a window can span thousands of tiny segments, and a plan is made at the end of each one."""
 
 
 @dataclass(slots=True)
-class Stream:
+class ReadStream:
     segment: RemoteSegment
     position: int
     """The byte position in the segment at which the next response starts."""
     used_ms: int
     """The time of the last response."""
-    habit: Habit = field(default_factory=Habit)
+    history: ReadHistory = field(default_factory=ReadHistory)
     sequential: bool = False
     planned: tuple[int, int, int] | None = None
     """The segment base offset and byte position of the last plan, and the distance in bytes to the next plan."""
 
-    def due(self) -> bool:
+    def is_plan_due(self) -> bool:
         base, position, step_bytes = self.planned or (None, 0, 0)
         return base != self.segment.base or self.position - position >= step_bytes
 
 
-class Streams:
+class ReadStreams:
     """An LRU table of readers, keyed by partition and next offset."""
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
-        self._streams: OrderedDict[tuple[PartitionId, int], Stream] = OrderedDict()
+        self._streams: OrderedDict[tuple[PartitionId, int], ReadStream] = OrderedDict()
 
-    def at(self, part: PartitionId, offset: int) -> Stream | None:
+    def at(self, part: PartitionId, offset: int) -> ReadStream | None:
         return self._streams.get((part, offset))
 
-    def moved(self, part: PartitionId, offset: int, next_offset: int, stream: Stream) -> None:
+    def advance(self, part: PartitionId, offset: int, next_offset: int, stream: ReadStream) -> None:
         self._streams.pop((part, offset), None)
         self._streams.pop((part, next_offset), None)
         self._streams[part, next_offset] = stream
         if len(self._streams) > self._limit:
             self._streams.popitem(last=False)
 
-    def ended(self, part: PartitionId, offset: int) -> None:
+    def remove(self, part: PartitionId, offset: int) -> None:
         self._streams.pop((part, offset), None)
 
     def forget(self, segment_id: Uuid) -> None:
@@ -62,7 +62,7 @@ class Streams:
         for key in [key for key, stream in self._streams.items() if stream.segment.segment_id == segment_id]:
             del self._streams[key]
 
-    def active(self, now_ms: int) -> int:
+    def count_active(self, now_ms: int) -> int:
         """Return the number of sequential readers that are not idle."""
         count = 0
         for stream in reversed(self._streams.values()):
@@ -80,13 +80,13 @@ def window_bytes(full_bytes: int, cache_bytes: int, active: int) -> int:
 @dataclass(frozen=True, slots=True)
 class SegmentState:
     segment: RemoteSegment
-    known: Boundaries | None
+    known: BatchBoundaries | None
     """None while the offset index is not in memory."""
     taken: ExtentMap
 
 
 @dataclass(frozen=True, slots=True)
-class Fetch:
+class FetchExtent:
     segment: RemoteSegment
     extent: Extent
 
@@ -98,12 +98,14 @@ class LoadIndex:
     segment: RemoteSegment
 
 
-def plan(chain: Iterable[SegmentState], position: int, window: int, range_bytes: int) -> list[Fetch | LoadIndex]:
+def plan_read_ahead(
+    chain: Iterable[SegmentState], position: int, window: int, range_bytes: int
+) -> list[FetchExtent | LoadIndex]:
     """Return the steps that load the missing parts of *window* bytes, from *position* in the first segment of *chain*.
 
     The plan stops at a position that is unknown until a download finishes: an open-ended extent or a missing index.
     """
-    steps: list[Fetch | LoadIndex] = []
+    steps: list[FetchExtent | LoadIndex] = []
     for state in chain:
         while position < state.segment.size_bytes:
             if window <= 0:
@@ -119,12 +121,12 @@ def plan(chain: Iterable[SegmentState], position: int, window: int, range_bytes:
     return steps
 
 
-def _step(state: SegmentState, position: int, range_bytes: int) -> tuple[int | None, Fetch | LoadIndex | None]:
+def _step(state: SegmentState, position: int, range_bytes: int) -> tuple[int | None, FetchExtent | LoadIndex | None]:
     """Return the end of the extent at *position* (None if not yet known), and the step that loads it, if any."""
     start = state.taken.containing(position)
     if start is not None:
-        return state.taken.settled_stop(start), None
+        return state.taken.known_stop(start), None
     if state.known is None:
         return None, LoadIndex(state.segment)
     extent = next_extent(state.known, state.taken, position, range_bytes)
-    return None if extent.open_end else extent.range.stop, Fetch(state.segment, extent)
+    return None if extent.open_end else extent.range.stop, FetchExtent(state.segment, extent)

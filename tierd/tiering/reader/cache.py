@@ -32,11 +32,11 @@ class CacheFile:
 
     name: str
     size_bytes: int
-    on_gone: Callable[[], None]
+    on_dropped: Callable[[], None]
     """Called on the event loop when the file leaves the cache. Existing references stay valid."""
     fd: int = -1
-    pins: int = 0
-    gone: bool = False
+    references: int = 0
+    dropped: bool = False
 
 
 class DiskCache:
@@ -55,7 +55,7 @@ class DiskCache:
         self._waiters: list[asyncio.Future[None]] = []
         self.used_bytes = 0
 
-    def found(self) -> Iterator[tuple[str, int]]:
+    def existing_files(self) -> Iterator[tuple[str, int]]:
         """Yield the names and sizes of the files from an earlier run, oldest first, and delete temporary files."""
         self.directory.mkdir(parents=True, exist_ok=True)
         entries = [(entry.stat(), entry) for entry in os.scandir(self.directory) if entry.is_file()]
@@ -110,31 +110,31 @@ class DiskCache:
     def get(self, name: str) -> CacheFile | None:
         return self._files.get(name)
 
-    def pin(self, file: CacheFile) -> int:
+    def acquire(self, file: CacheFile) -> int:
         """Add a reference to *file* and return its descriptor. Raises OSError if it cannot be opened."""
-        if file.pins == 0:
+        if file.references == 0:
             file.fd = os.open(f"{self._folder}/{file.name}", os.O_RDONLY | os.O_CLOEXEC)
             self._open += 1
             self._idle.pop(file, None)
-        file.pins += 1
+        file.references += 1
         return file.fd
 
-    def pin_if_there(self, file: CacheFile) -> int | None:
+    def acquire_if_exists(self, file: CacheFile) -> int | None:
         """Like `acquire`, but drop the file and return None if it was deleted externally."""
         try:
-            return self.pin(file)
+            return self.acquire(file)
         except FileNotFoundError:
             self.drop(file)
             return None
 
-    def unpin(self, file: CacheFile) -> None:
-        file.pins -= 1
-        if file.pins:
+    def release(self, file: CacheFile) -> None:
+        file.references -= 1
+        if file.references:
             return
         os.close(file.fd)
         file.fd = -1
         self._open -= 1
-        if file.gone:
+        if file.dropped:
             self.used_bytes -= file.size_bytes
         else:
             self._idle[file] = None
@@ -143,15 +143,15 @@ class DiskCache:
 
     def drop(self, file: CacheFile) -> None:
         """Unlink *file* now. Holders of a reference can continue to read it."""
-        if file.gone:
+        if file.dropped:
             return
-        file.gone = True
+        file.dropped = True
         del self._files[file.name]
         self._idle.pop(file, None)
-        if file.pins == 0:
+        if file.references == 0:
             self.used_bytes -= file.size_bytes
         self._discard(self.path(file.name))
-        file.on_gone()
+        file.on_dropped()
 
     async def reserve(self, size_bytes: int, *, wait: bool) -> bool:
         """Reserve *size_bytes* for a download. Call `unreserve` just before `add`.
@@ -170,12 +170,12 @@ class DiskCache:
         self.used_bytes -= size_bytes
         self._wake()
 
-    async def descriptors(self) -> None:
+    async def wait_for_descriptor(self) -> None:
         """Wait until the number of open descriptors is below the limit."""
         while self._open >= self._max_open:
             await self._wait_for_release()
 
-    def room_for_descriptors(self) -> int:
+    def free_descriptors(self) -> int:
         return self._max_open - self._open
 
     def _discard(self, path: Path) -> None:

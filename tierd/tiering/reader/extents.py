@@ -12,7 +12,7 @@ from tierd.remote.ranges import ByteRange
 
 
 @dataclass(frozen=True, slots=True)
-class Boundaries:
+class BatchBoundaries:
     """The batch start positions in a segment's offset index. Empty if the index is unusable."""
 
     base: int
@@ -57,7 +57,7 @@ class ExtentMap:
         at = bisect_right(self._starts, position) - 1
         return self._starts[at] if at >= 0 and position < self._stops[at] else None
 
-    def settled_stop(self, start: int) -> int | None:
+    def known_stop(self, start: int) -> int | None:
         """Return the end of the extent at *start*, or None while its end is open."""
         return None if start in self._open else self._stops[bisect_left(self._starts, start)]
 
@@ -78,7 +78,7 @@ class ExtentMap:
         if extent.open_end:
             self._open.add(start)
 
-    def settle(self, start: int, stop: int) -> None:
+    def set_stop(self, start: int, stop: int) -> None:
         """Record the actual end of the extent at *start*, as found by parsing its batches."""
         self.remove(start)
         self.add(Extent(ByteRange(start, stop), open_end=False))
@@ -91,7 +91,7 @@ class ExtentMap:
 
 
 def next_extent(
-    boundaries: Boundaries, extents: ExtentMap, position: int, want_bytes: int, max_bytes: int = 0
+    boundaries: BatchBoundaries, extents: ExtentMap, position: int, want_bytes: int, max_bytes: int = 0
 ) -> Extent:
     """Return the extent to download at *position*, a batch start that is in no extent yet.
 

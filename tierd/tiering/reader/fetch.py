@@ -12,22 +12,22 @@ from crc32c import crc32c
 
 from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile
-from tierd.base.logs import Doubling
+from tierd.base.logs import FailureLogThrottle
 from tierd.remote.chunks import DEFAULT_CHUNK_BYTES
 from tierd.remote.errors import KeyMissing, NotFound, PreconditionFailed
 from tierd.remote.keyring import KeyRing
 from tierd.remote.keys import ObjectKind
 from tierd.remote.ranges import ByteRange
 from tierd.remote.store import PIECE_BYTES, ObjectStore
-from tierd.storage.batch_check import BatchCheck
+from tierd.storage.batch_check import IncrementalBatchCheck
 from tierd.storage.header import HEADER_BYTES, parse_header
 from tierd.tiering.etags import ConditionalReads, EtagRecorder
-from tierd.tiering.reader.bodies import Bodies
+from tierd.tiering.reader.bodies import ChunkIndexCache
 from tierd.tiering.reader.cache import DiskCache
 from tierd.tiering.reader.extents import Extent
-from tierd.tiering.reader.frozen import Frozen
+from tierd.tiering.reader.frozen import GlacierBackoff
 from tierd.tiering.reader.slots import ExtentName
-from tierd.tiering.reader.table import BatchTable, Walker, walk
+from tierd.tiering.reader.table import BatchTable, BatchTableBuilder, build_batch_table
 from tierd.tiering.segments import RemoteSegment
 
 log = logging.getLogger(__name__)
@@ -54,12 +54,12 @@ def memory_bytes(segment: RemoteSegment, extent: Extent) -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class Fetched:
+class FetchedExtent:
     name: ExtentName
     table: BatchTable
 
 
-class Fetcher:
+class RangeFetcher:
     """Performs range GETs. A corrupt range is downloaded a second time, in case it was damaged in transit."""
 
     def __init__(
@@ -76,11 +76,11 @@ class Fetcher:
         self._reads = ConditionalReads(store, etags)
         self._cache = cache
         self._piece_bytes = piece_bytes
-        self._chunk_indexes = Bodies(self._manifest, ring)
-        self._error_counts = Doubling(_MAX_TRACKED_OBJECTS)
-        self._glacier_backoff = Frozen(clock)
+        self._chunk_indexes = ChunkIndexCache(self._manifest, ring)
+        self._error_counts = FailureLogThrottle(_MAX_TRACKED_OBJECTS)
+        self._glacier_backoff = GlacierBackoff(clock)
 
-    def extent(self, segment: RemoteSegment, extent: Extent) -> Fetched:
+    def extent(self, segment: RemoteSegment, extent: Extent) -> FetchedExtent:
         """Download, check and cache *extent*. Raises CorruptFile, ObjectArchived, RemoteUnavailable, DiskFull."""
         return self._retry_if_corrupt(lambda: self._extent(segment, extent))
 
@@ -95,7 +95,7 @@ class Fetcher:
             raw = self._get_verified(segment, span) if checked else self._get(segment, ObjectKind.INDEXES, span)
             stored = [(raw[part.start - span.start : part.stop - span.start], part.start) for part in parts]
             if segment.key_id is not None:
-                transform = self._chunk_indexes.of(segment).transform
+                transform = self._chunk_indexes.get(segment).transform
                 stored = [(transform.restore_index(data, segment.indexes_key, at), at) for data, at in stored]
             decoded = [data for data, _ in stored]
             return decoded, parse(decoded)
@@ -142,49 +142,49 @@ class Fetcher:
             fields = {"object": error.where, "byte": error.position, "times": times}
             log.warning("corrupt range; downloading it again", extra=fields)
 
-    def _extent(self, segment: RemoteSegment, extent: Extent) -> Fetched:
+    def _extent(self, segment: RemoteSegment, extent: Extent) -> FetchedExtent:
         if segment.stored_bytes is None and not extent.open_end:
             return self._stream_extent(segment, extent.range)
         start, stop = extent.range.start, extent.range.stop
         data = memoryview(self._read_log(segment, extent.range))
-        table = walk(data, segment.log_key, start, floor=segment.base, ceiling=segment.next_base)
+        table = build_batch_table(data, segment.log_key, start, floor=segment.base, ceiling=segment.next_base)
         if table is None and extent.open_end and len(data) >= HEADER_BYTES:
             return self._large_batch(segment, start, data)
         if table is None or not (extent.open_end or table.length == len(data)):
             raise _boundary_error(segment, start, stop, table)
         name = _name(segment, start, table)
         self._cache.write(str(name), iter([data[: table.length]]))
-        return Fetched(name, table)
+        return FetchedExtent(name, table)
 
-    def _stream_extent(self, segment: RemoteSegment, part: ByteRange) -> Fetched:
+    def _stream_extent(self, segment: RemoteSegment, part: ByteRange) -> FetchedExtent:
         """Validate and write each piece while it is still in the CPU cache, without retaining it."""
 
-        def use(pieces: Iterator[bytes]) -> Fetched:
-            walker = Walker(segment.log_key, part.start, floor=segment.base, ceiling=segment.next_base)
+        def use(pieces: Iterator[bytes]) -> FetchedExtent:
+            walker = BatchTableBuilder(segment.log_key, part.start, floor=segment.base, ceiling=segment.next_base)
 
-            def fetched() -> Fetched:
+            def fetched() -> FetchedExtent:
                 table = walker.table()
                 if table is None or table.length != part.length:
                     raise _boundary_error(segment, part.start, part.stop, table)
-                return Fetched(_name(segment, part.start, table), table)
+                return FetchedExtent(_name(segment, part.start, table), table)
 
-            self._cache.write(lambda: str(fetched().name), map(walker.passed, pieces))
+            self._cache.write(lambda: str(fetched().name), map(walker.pass_through, pieces))
             return fetched()
 
-        def request(etag: str | None) -> Fetched:
+        def request(etag: str | None) -> FetchedExtent:
             return self._store.pieces(segment.log_key, part.start, part.stop, use, if_match=etag)
 
         with self._committed_object(segment.log_key, part.start):
             return self._reads.run(segment, ObjectKind.LOG, request)
 
-    def _large_batch(self, segment: RemoteSegment, start: int, head: memoryview) -> Fetched:
+    def _large_batch(self, segment: RemoteSegment, start: int, head: memoryview) -> FetchedExtent:
         """Download the rest of a batch that is larger than the requested range, which returned *head*."""
         header = parse_header(head, 0, segment.log_key)
         if start + header.size_bytes > segment.size_bytes or header.last_offset_delta < 0:
             raise CorruptFile(
                 segment.log_key, start, f"a batch of {header.size_bytes} bytes extends past the end of the segment"
             )
-        check = BatchCheck(header)
+        check = IncrementalBatchCheck(header)
 
         def pieces() -> Iterator[memoryview]:
             check.feed(head)
@@ -196,14 +196,14 @@ class Fetcher:
                 yield memoryview(data)
 
         @cache
-        def fetched() -> Fetched:
+        def fetched() -> FetchedExtent:
             exact = check.finish(segment.base)  # the first offset of a v0 or v1 wrapper is known only now
             if exact is None:
                 raise CorruptFile(segment.log_key, start, "the CRC of the batch does not match")
             table = BatchTable(
                 array("q", [exact.base_offset]), array("q", [exact.next_offset]), array("q", [exact.size_bytes])
             )
-            return Fetched(_name(segment, start, table), table)
+            return FetchedExtent(_name(segment, start, table), table)
 
         self._cache.write(lambda: str(fetched().name), pieces())
         return fetched()
@@ -212,7 +212,7 @@ class Fetcher:
         """Return the byte range *part* of the log. Of a transformed segment, only the enclosing chunks are read."""
         if segment.stored_bytes is None:
             return self._get(segment, ObjectKind.LOG, part)
-        body = self._chunk_indexes.of(segment)
+        body = self._chunk_indexes.get(segment)
         raw = self._get(segment, ObjectKind.LOG, body.stored_range(part))
         return body.restore(raw, part, segment.log_key)
 
@@ -236,7 +236,7 @@ class Fetcher:
     def _committed_object(self, key: str, position: int) -> Iterator[None]:
         """Wrap a GET: apply the Glacier backoff, and raise SegmentGone if the object is missing or replaced."""
         try:
-            with self._glacier_backoff.asking(key):
+            with self._glacier_backoff.guard(key):
                 yield
         except NotFound as error:
             raise SegmentGone(key, position, "the object is no longer in the bucket") from error

@@ -15,7 +15,7 @@ _MAX_OBJECTS = 10_000
 """The table is cleared when it has this many entries."""
 
 
-class Frozen:
+class GlacierBackoff:
     """Remembers which objects could not be read because they are archived. Thread-safe."""
 
     def __init__(self, clock: Clock) -> None:
@@ -25,7 +25,7 @@ class Frozen:
         """By key: the earliest time of the next GET, the number of consecutive failures, and the last error."""
 
     @contextmanager
-    def asking(self, key: str) -> Iterator[None]:
+    def guard(self, key: str) -> Iterator[None]:
         """Wrap a GET of *key*. During the backoff delay, raise ObjectArchived without running the GET."""
         with self._lock:
             retry_at_ms, failures, last_error = self._failures.get(key, (0, 0, None))

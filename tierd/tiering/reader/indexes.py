@@ -19,12 +19,12 @@ from crc32c import crc32c
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
 from tierd.remote.ranges import ByteRange
-from tierd.storage.aborted import torn_at
+from tierd.storage.aborted import abort_open_transactions
 from tierd.storage.sparse import OffsetEntries, TimeEntries
 from tierd.storage.txnindex import AbortedEntry, parse_txn_index
 from tierd.tiering.reader.cache import CacheFile, DiskCache
-from tierd.tiering.reader.extents import Boundaries
-from tierd.tiering.reader.fetch import Fetcher, SegmentGone
+from tierd.tiering.reader.extents import BatchBoundaries
+from tierd.tiering.reader.fetch import RangeFetcher, SegmentGone
 from tierd.tiering.segments import RemoteSegment
 
 log = logging.getLogger(__name__)
@@ -33,7 +33,7 @@ _CRC_BYTES = 4
 _OBJECT_OVERHEAD_BYTES = 400
 
 
-class Part(StrEnum):
+class IndexKind(StrEnum):
     OFFSET = "offset"
     TIMESTAMP = "timestamp"
     TRANSACTION = "transaction"
@@ -47,12 +47,12 @@ class _Loaded:
     memory_bytes: int
 
 
-class RemoteIndexes:
+class RemoteIndexCache:
     """Loads and caches the indexes of remote segments. Event loop only."""
 
     def __init__(
         self,
-        fetcher: Fetcher,
+        fetcher: RangeFetcher,
         cache: DiskCache,
         threads: Executor,
         *,
@@ -68,32 +68,32 @@ class RemoteIndexes:
         self._memory_bytes = memory_bytes
         self._whole_bytes = whole_bytes
         self._needless_bytes = needless_bytes
-        self._loaded: OrderedDict[tuple[Uuid, Part], _Loaded] = OrderedDict()
+        self._loaded: OrderedDict[tuple[Uuid, IndexKind], _Loaded] = OrderedDict()
         self._loaded_bytes = 0
-        self._loading: dict[tuple[Uuid, Part], asyncio.Task[_Loaded]] = {}
+        self._loading: dict[tuple[Uuid, IndexKind], asyncio.Task[_Loaded]] = {}
 
-    def boundaries_now(self, segment: RemoteSegment) -> Boundaries | None:
+    def cached_boundaries(self, segment: RemoteSegment) -> BatchBoundaries | None:
         """Return the batch boundaries if no I/O is needed to get them."""
         if segment.size_bytes <= self._needless_bytes or not segment.layout.offset.length:
-            return Boundaries(segment.base, (), (), segment.size_bytes)
-        loaded = self._loaded.get((segment.segment_id, Part.OFFSET))
+            return BatchBoundaries(segment.base, (), (), segment.size_bytes)
+        loaded = self._loaded.get((segment.segment_id, IndexKind.OFFSET))
         return None if loaded is None else loaded.value
 
-    def begin(self, segment: RemoteSegment) -> None:
+    def prefetch(self, segment: RemoteSegment) -> None:
         """Start loading the offset index in the background."""
-        key = (segment.segment_id, Part.OFFSET)
-        if key not in self._loading and self.boundaries_now(segment) is None:
-            self._start_load(segment, Part.OFFSET, segment.layout.offset)
+        key = (segment.segment_id, IndexKind.OFFSET)
+        if key not in self._loading and self.cached_boundaries(segment) is None:
+            self._start_load(segment, IndexKind.OFFSET, segment.layout.offset)
 
-    async def boundaries(self, segment: RemoteSegment) -> Boundaries:
+    async def boundaries(self, segment: RemoteSegment) -> BatchBoundaries:
         """Return the batch boundaries. A corrupt offset index yields none, which is slower but still correct."""
-        return self.boundaries_now(segment) or await self._load(segment, Part.OFFSET, segment.layout.offset)
+        return self.cached_boundaries(segment) or await self._load(segment, IndexKind.OFFSET, segment.layout.offset)
 
     async def times(self, segment: RemoteSegment) -> TimeEntries:
         """Return the time index. If it is missing or corrupt, the result is empty and searches scan from the start."""
         if not segment.layout.timestamp.length:
             return TimeEntries(segment.base)
-        times: TimeEntries = await self._load(segment, Part.TIMESTAMP, segment.layout.timestamp)
+        times: TimeEntries = await self._load(segment, IndexKind.TIMESTAMP, segment.layout.timestamp)
         return times
 
     async def aborted(self, segment: RemoteSegment) -> list[AbortedEntry]:
@@ -101,17 +101,17 @@ class RemoteIndexes:
         part = segment.layout.transaction
         if part is None or not part.length:
             return []
-        entries: list[AbortedEntry] = await self._load(segment, Part.TRANSACTION, part)
+        entries: list[AbortedEntry] = await self._load(segment, IndexKind.TRANSACTION, part)
         return entries
 
-    async def torn(self, segment: RemoteSegment) -> list[AbortedEntry]:
+    async def aborted_by_gap(self, segment: RemoteSegment) -> list[AbortedEntry]:
         """Return abort entries for the transactions that are open at the end of a segment that precedes a gap."""
         part = segment.layout.producer_snapshot
-        entries: list[AbortedEntry] = await self._load(segment, Part.PRODUCERS, part) if part.length else []
+        entries: list[AbortedEntry] = await self._load(segment, IndexKind.PRODUCERS, part) if part.length else []
         return entries
 
     def forget(self, segment_id: Uuid) -> None:
-        for part in Part:
+        for part in IndexKind:
             loaded = self._loaded.pop((segment_id, part), None)
             if loaded is not None:
                 self._loaded_bytes -= loaded.memory_bytes
@@ -122,7 +122,7 @@ class RemoteIndexes:
     async def close(self) -> None:
         await asyncio.gather(*self._loading.values(), return_exceptions=True)
 
-    async def _load(self, segment: RemoteSegment, part: Part, where: ByteRange) -> Any:
+    async def _load(self, segment: RemoteSegment, part: IndexKind, where: ByteRange) -> Any:
         key = (segment.segment_id, part)
         loaded = self._loaded.get(key)
         if loaded is not None:
@@ -131,13 +131,13 @@ class RemoteIndexes:
         task = self._loading.get(key) or self._start_load(segment, part, where)
         return (await asyncio.shield(task)).value
 
-    def _start_load(self, segment: RemoteSegment, part: Part, where: ByteRange) -> "asyncio.Task[_Loaded]":
+    def _start_load(self, segment: RemoteSegment, part: IndexKind, where: ByteRange) -> "asyncio.Task[_Loaded]":
         key = (segment.segment_id, part)
         task = self._loading[key] = asyncio.create_task(self._read_or_fetch(segment, part, where))
         task.add_done_callback(lambda done: self._on_loaded(key, done))
         return task
 
-    def _on_loaded(self, key: tuple[Uuid, Part], done: asyncio.Task[_Loaded]) -> None:
+    def _on_loaded(self, key: tuple[Uuid, IndexKind], done: asyncio.Task[_Loaded]) -> None:
         del self._loading[key]
         if done.cancelled() or done.exception() is not None:
             return  # waiters receive the error, and a failed prefetch is retried on demand
@@ -147,7 +147,7 @@ class RemoteIndexes:
         while self._loaded_bytes > self._memory_bytes and len(self._loaded) > 1:
             self._loaded_bytes -= self._loaded.popitem(last=False)[1].memory_bytes
 
-    async def _read_or_fetch(self, segment: RemoteSegment, part: Part, where: ByteRange) -> _Loaded:
+    async def _read_or_fetch(self, segment: RemoteSegment, part: IndexKind, where: ByteRange) -> _Loaded:
         loop = asyncio.get_running_loop()
         parse = _parser(segment, part)
         file = self._cache.get(_name(segment.segment_id, part))
@@ -160,7 +160,7 @@ class RemoteIndexes:
         except SegmentGone:
             raise
         except CorruptFile as error:
-            if part in (Part.TRANSACTION, Part.PRODUCERS):
+            if part in (IndexKind.TRANSACTION, IndexKind.PRODUCERS):
                 raise
             log.warning("ignoring a corrupt remote index", extra={"object": error.where, "reason": error.reason})
             return parse(b"")
@@ -170,24 +170,24 @@ class RemoteIndexes:
         return loaded
 
     async def _from_file(self, file: CacheFile, parse: Callable[[bytes], _Loaded]) -> _Loaded | None:
-        if (fd := self._cache.pin_if_there(file)) is None:
+        if (fd := self._cache.acquire_if_exists(file)) is None:
             return None
         try:
             job = asyncio.get_running_loop().run_in_executor(self._threads, _read, fd, file.size_bytes, parse)
             found = await job
         finally:
-            self._cache.unpin(file)
+            self._cache.release(file)
         if found is None:
             self._cache.drop(file)
         return found
 
     def _fetch(
-        self, segment: RemoteSegment, part: Part, where: ByteRange, parse: Callable[[bytes], _Loaded]
+        self, segment: RemoteSegment, part: IndexKind, where: ByteRange, parse: Callable[[bytes], _Loaded]
     ) -> tuple[list[tuple[str, int]], _Loaded]:
-        is_essential = part is Part.TRANSACTION
-        if segment.key_id is None and segment.indexes_crc is not None and part is not Part.PRODUCERS:
+        is_essential = part is IndexKind.TRANSACTION
+        if segment.key_id is None and segment.indexes_crc is not None and part is not IndexKind.PRODUCERS:
             return self._fetch_whole(segment, where, parse)  # a flipped bit in an entry would make lookups skip records
-        if segment.indexes_bytes <= self._whole_bytes and part is not Part.PRODUCERS:
+        if segment.indexes_bytes <= self._whole_bytes and part is not IndexKind.PRODUCERS:
             try:
                 return self._fetch_whole(segment, where, parse)
             except CorruptFile as error:  # a sparse index is only a hint, and this part may be intact
@@ -206,22 +206,26 @@ class RemoteIndexes:
         )
         return [self._write(segment, part, raw) for (part, _), raw in zip(parts, raws, strict=True)], loaded
 
-    def _write(self, segment: RemoteSegment, part: Part, raw: bytes) -> tuple[str, int]:
+    def _write(self, segment: RemoteSegment, part: IndexKind, raw: bytes) -> tuple[str, int]:
         name = _name(segment.segment_id, part)
         self._cache.write(name, iter([crc32c(raw).to_bytes(_CRC_BYTES, "big"), raw]))
         return name, _CRC_BYTES + len(raw)
 
 
-def _parts(segment: RemoteSegment) -> list[tuple[Part, ByteRange | None]]:
+def _parts(segment: RemoteSegment) -> list[tuple[IndexKind, ByteRange | None]]:
     layout = segment.layout
-    return [(Part.OFFSET, layout.offset), (Part.TIMESTAMP, layout.timestamp), (Part.TRANSACTION, layout.transaction)]
+    return [
+        (IndexKind.OFFSET, layout.offset),
+        (IndexKind.TIMESTAMP, layout.timestamp),
+        (IndexKind.TRANSACTION, layout.transaction),
+    ]
 
 
 def is_index_name(name: str) -> bool:
-    return name[name.rfind(".") + 1 :] in set(Part)
+    return name[name.rfind(".") + 1 :] in set(IndexKind)
 
 
-def _name(segment_id: Uuid, part: Part) -> str:
+def _name(segment_id: Uuid, part: IndexKind) -> str:
     return f"{segment_id}.{part}"
 
 
@@ -233,12 +237,16 @@ def _read(fd: int, size_bytes: int, parse: Callable[[bytes], _Loaded]) -> _Loade
     return parse(raw[_CRC_BYTES:])
 
 
-def _parser(segment: RemoteSegment, part: Part) -> Callable[[bytes], _Loaded]:
+def _parser(segment: RemoteSegment, part: IndexKind) -> Callable[[bytes], _Loaded]:
     where = segment.indexes_key
 
     def parse(raw: bytes) -> _Loaded:
-        if part in (Part.TRANSACTION, Part.PRODUCERS):
-            aborted = torn_at(raw, segment.next_base, where) if part is Part.PRODUCERS else parse_txn_index(raw, where)
+        if part in (IndexKind.TRANSACTION, IndexKind.PRODUCERS):
+            aborted = (
+                abort_open_transactions(raw, segment.next_base, where)
+                if part is IndexKind.PRODUCERS
+                else parse_txn_index(raw, where)
+            )
             return _Loaded(aborted, _OBJECT_OVERHEAD_BYTES + 150 * len(aborted))
         try:
             return _sparse(raw)
@@ -247,11 +255,11 @@ def _parser(segment: RemoteSegment, part: Part) -> Callable[[bytes], _Loaded]:
             return _sparse(b"")
 
     def _sparse(raw: bytes) -> _Loaded:
-        if part is Part.TIMESTAMP:
+        if part is IndexKind.TIMESTAMP:
             times = TimeEntries.from_bytes(raw, segment.base, where, segment.next_base)
             return _Loaded(times, _OBJECT_OVERHEAD_BYTES + 16 * len(times))
         offsets = OffsetEntries.from_bytes(raw, segment.base, where, segment.size_bytes)
-        known = Boundaries(segment.base, offsets.relatives, offsets.positions, segment.size_bytes)
+        known = BatchBoundaries(segment.base, offsets.relatives, offsets.positions, segment.size_bytes)
         return _Loaded(known, _OBJECT_OVERHEAD_BYTES + 8 * len(offsets))
 
     return parse

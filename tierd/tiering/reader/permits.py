@@ -16,7 +16,7 @@ class Ticket:
     granted: asyncio.Future[None] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
 
 
-class Permits:
+class DownloadPermits:
     """Grants memory and request slots in FIFO order, urgent tickets first. Event loop only."""
 
     def __init__(self, total_bytes: int, slots: int) -> None:

@@ -15,12 +15,12 @@ from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
 from tierd.remote.ranges import ByteRange
 from tierd.tiering.reader.cache import CacheFile, DiskCache
-from tierd.tiering.reader.extents import Boundaries, Extent, next_extent
-from tierd.tiering.reader.fetch import Fetcher, memory_bytes
-from tierd.tiering.reader.indexes import RemoteIndexes
-from tierd.tiering.reader.permits import Permits, Ticket
+from tierd.tiering.reader.extents import BatchBoundaries, Extent, next_extent
+from tierd.tiering.reader.fetch import RangeFetcher, memory_bytes
+from tierd.tiering.reader.indexes import RemoteIndexCache
+from tierd.tiering.reader.permits import DownloadPermits, Ticket
 from tierd.tiering.reader.slots import ExtentName, SegmentSlots, Slot
-from tierd.tiering.reader.table import BatchTable, walk
+from tierd.tiering.reader.table import BatchTable, build_batch_table
 from tierd.tiering.segments import RemoteSegment
 
 log = logging.getLogger(__name__)
@@ -30,9 +30,9 @@ class ExtentPool:
     def __init__(
         self,
         cache: DiskCache,
-        fetcher: Fetcher,
-        indexes: RemoteIndexes,
-        permits: Permits,
+        fetcher: RangeFetcher,
+        indexes: RemoteIndexCache,
+        permits: DownloadPermits,
         threads: Executor,
         *,
         table_bytes: int,
@@ -99,16 +99,16 @@ class ExtentPool:
             if table is not None:
                 at_least = max(at_least, slot.stop)
 
-    async def _boundaries(self, segment: RemoteSegment, offset: int) -> Boundaries:
+    async def _boundaries(self, segment: RemoteSegment, offset: int) -> BatchBoundaries:
         """Return the batch boundaries. A first read at the segment start prefetches the index without waiting."""
         if offset > segment.base or self.slots(segment.segment_id):
             return await self._indexes.boundaries(segment)
-        self._indexes.begin(segment)
-        return self._indexes.boundaries_now(segment) or Boundaries(segment.base, (), (), segment.size_bytes)
+        self._indexes.prefetch(segment)
+        return self._indexes.cached_boundaries(segment) or BatchBoundaries(segment.base, (), (), segment.size_bytes)
 
-    def ready_now(self, slot: Slot) -> BatchTable | None:
+    def cached_table(self, slot: Slot) -> BatchTable | None:
         """Return the slot's batch table if the extent is cached and the table is in memory."""
-        return slot.table if slot.landing is None and slot.file is not None else None
+        return slot.table if slot.loading is None and slot.file is not None else None
 
     def forget(self, segment_id: Uuid) -> None:
         for slot in self.slots(segment_id).all():
@@ -116,26 +116,26 @@ class ExtentPool:
                 self._cache.drop(slot.file)
 
     async def close(self) -> None:
-        tasks = [slot.landing for slots in self._segments.values() for slot in slots.all() if slot.landing is not None]
+        tasks = [slot.loading for slots in self._segments.values() for slot in slots.all() if slot.loading is not None]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _wait_for_table(self, slot: Slot) -> BatchTable | None:
         """Wait for *slot* and return its table. None means that the extent was dropped and the caller must retry."""
-        if slot.landing is None and slot.file is not None and slot.table is None:
+        if slot.loading is None and slot.file is not None and slot.table is None:
             self._run(slot, self._rebuild_table(slot, slot.file))
-        if slot.landing is not None:
+        if slot.loading is not None:
             if slot.ticket is not None:
                 self._permits.promote(slot.ticket)
-            await asyncio.shield(slot.landing)
+            await asyncio.shield(slot.loading)
         if slot.table is not None:
             self._tables.move_to_end(slot)
         return slot.table
 
     def _run(self, slot: Slot, work: Coroutine[None, None, None]) -> None:
-        slot.landing = asyncio.create_task(work)
-        slot.landing.add_done_callback(_log_failure)
+        slot.loading = asyncio.create_task(work)
+        slot.loading.add_done_callback(_log_failure)
 
     async def _download(
         self, segment: RemoteSegment, slots: SegmentSlots, slot: Slot, extent: Extent, ticket: Ticket
@@ -154,7 +154,7 @@ class ExtentPool:
                 self._cache.unreserve(size_bytes)
             self._complete(slots, slot, fetched.name, fetched.table)
         finally:
-            slot.landing = slot.ticket = None
+            slot.loading = slot.ticket = None
             if slot.file is None:
                 self._remove(slots, slot)
 
@@ -162,15 +162,15 @@ class ExtentPool:
         """Validate a cached extent and rebuild its table. An invalid file is dropped."""
         fd = None
         try:
-            fd = self._cache.pin_if_there(file)
+            fd = self._cache.acquire_if_exists(file)
             if fd is None:
                 return
             job = asyncio.get_running_loop().run_in_executor(self._threads, _validate_file, fd, file, slot)
             table = await job
         finally:
-            slot.landing = None  # also after a failure, so that the next caller retries
+            slot.loading = None  # also after a failure, so that the next caller retries
             if fd is not None:
-                self._cache.unpin(file)
+                self._cache.release(file)
         if table is None:
             self._cache.drop(file)
         elif slot.file is not None:
@@ -178,7 +178,7 @@ class ExtentPool:
 
     def _complete(self, slots: SegmentSlots, slot: Slot, name: ExtentName, table: BatchTable | None) -> None:
         file = self._cache.add(str(name), name.stop - name.start, lambda: self._remove(slots, slot))
-        slots.land(slot, file, name)
+        slots.complete(slot, file, name)
         if table is not None:
             self._keep_table(slot, table)
 
@@ -212,7 +212,7 @@ def _validate_file(fd: int, file: CacheFile, slot: Slot) -> BatchTable | None:
     """Return None unless the file consists of complete, valid batches. After a crash it can contain anything."""
     data = os.pread(fd, file.size_bytes, 0)
     try:
-        table = walk(memoryview(data), file.name, 0, floor=slot.first_offset, ceiling=slot.next_offset)
+        table = build_batch_table(memoryview(data), file.name, 0, floor=slot.first_offset, ceiling=slot.next_offset)
     except CorruptFile as error:
         log.warning("corrupt read cache file; downloading it again", extra={"file": file.name, "reason": error.reason})
         return None

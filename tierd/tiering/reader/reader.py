@@ -12,22 +12,30 @@ from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.keyring import NO_KEYS, KeyRing
-from tierd.remote.limits import Urgency, now_urgent
+from tierd.remote.limits import RequestPriority, set_thread_priority
 from tierd.remote.store import ObjectStore
 from tierd.storage.view import EMPTY_SLICE, AbortedTxn, FileSpan, LogSlice, TimestampOffset
 from tierd.tiering.etags import EtagRecorder
-from tierd.tiering.reader.aborted import TxnSegments, collect
-from tierd.tiering.reader.ahead import MOST_AHEAD, Fetch, SegmentState, Stream, Streams, plan, window_bytes
+from tierd.tiering.reader.aborted import TxnIndexLocator, collect_aborted
+from tierd.tiering.reader.ahead import (
+    MAX_PLANNED_SEGMENTS,
+    FetchExtent,
+    ReadStream,
+    ReadStreams,
+    SegmentState,
+    plan_read_ahead,
+    window_bytes,
+)
 from tierd.tiering.reader.cache import CacheFile, DiskCache
-from tierd.tiering.reader.fetch import Fetcher, SegmentGone
-from tierd.tiering.reader.indexes import RemoteIndexes, is_index_name
+from tierd.tiering.reader.fetch import RangeFetcher, SegmentGone
+from tierd.tiering.reader.indexes import RemoteIndexCache, is_index_name
 from tierd.tiering.reader.options import ReaderOptions
-from tierd.tiering.reader.pace import Pace, pace, smallest_range
-from tierd.tiering.reader.permits import Permits
+from tierd.tiering.reader.pace import ReadAheadSize, size_read_ahead, smallest_range
+from tierd.tiering.reader.permits import DownloadPermits
 from tierd.tiering.reader.pool import ExtentPool
 from tierd.tiering.reader.slots import ExtentName, Slot
 from tierd.tiering.reader.table import BatchTable
-from tierd.tiering.reader.times import TimeLookups
+from tierd.tiering.reader.times import TimestampLookup
 from tierd.tiering.segments import RemoteSegment, SegmentSource
 
 log = logging.getLogger(__name__)
@@ -72,11 +80,13 @@ class RemoteReader:
         self._options = options = options or ReaderOptions()
         self._source = source
         self._clock = clock
-        self._threads = ThreadPoolExecutor(options.threads + 2, "tierd-read", now_urgent, (Urgency.CLIENT,))
+        self._threads = ThreadPoolExecutor(
+            options.threads + 2, "tierd-read", set_thread_priority, (RequestPriority.CLIENT,)
+        )
         self._cache = DiskCache(directory, options.cache_bytes, options.open_files, self._threads)
         etags = source if isinstance(source, EtagRecorder) else None
-        fetcher = Fetcher(store, self._cache, options.range_bytes, ring, clock, etags)
-        self._indexes = RemoteIndexes(
+        fetcher = RangeFetcher(store, self._cache, options.range_bytes, ring, clock, etags)
+        self._indexes = RemoteIndexCache(
             fetcher,
             self._cache,
             self._threads,
@@ -84,7 +94,7 @@ class RemoteReader:
             whole_bytes=options.whole_indexes_bytes,
             needless_bytes=options.stretch_bytes // 2,
         )
-        permits = Permits(options.memory_bytes, options.threads)
+        permits = DownloadPermits(options.memory_bytes, options.threads)
         self._pool = ExtentPool(
             self._cache,
             fetcher,
@@ -94,9 +104,11 @@ class RemoteReader:
             table_bytes=options.table_bytes,
             stretch_bytes=options.stretch_bytes,
         )
-        self._times = TimeLookups(source, self._pool, self._indexes, self._cache, self._threads, options.first_bytes)
-        self._txn_segments = TxnSegments(source, passes)
-        self._streams = Streams(options.streams)
+        self._times = TimestampLookup(
+            source, self._pool, self._indexes, self._cache, self._threads, options.first_bytes
+        )
+        self._txn_segments = TxnIndexLocator(source, passes)
+        self._streams = ReadStreams(options.streams)
         self._index_loads: dict[Uuid, asyncio.Task[None]] = {}
         self._load_existing_files()
 
@@ -108,8 +120,8 @@ class RemoteReader:
         """
         stream = self._streams.at(part, offset)
         if stream is not None:
-            stream.habit = stream.habit.came_again(self._clock.monotonic_ms() - stream.used_ms)
-        await self._cache.descriptors()
+            stream.history = stream.history.after_request(self._clock.monotonic_ms() - stream.used_ms)
+        await self._cache.wait_for_descriptor()
         while True:
             found = await self._find(part, offset, stop, stream)
             if found is None:
@@ -123,7 +135,7 @@ class RemoteReader:
             self._advance_stream(part, offset, stop, stream, response)
             aborted: tuple[AbortedTxn, ...] = ()
             if committed:
-                aborted = await collect(
+                aborted = await collect_aborted(
                     found.segment, offset, response.next_offset, self._txn_segments, self._source, self._indexes
                 )
         except BaseException:
@@ -165,7 +177,7 @@ class RemoteReader:
         await self._indexes.close()
         await asyncio.to_thread(self._threads.shutdown)
 
-    async def _find(self, part: PartitionId, offset: int, stop: int, stream: Stream | None) -> _ReadStart | None:
+    async def _find(self, part: PartitionId, offset: int, stop: int, stream: ReadStream | None) -> _ReadStart | None:
         """Find the first batch with last offset >= *offset* in a segment that starts before *stop*."""
         options = self._options
         want_bytes = options.first_bytes if stream is None else smallest_range(options.range_bytes)
@@ -210,11 +222,11 @@ class RemoteReader:
         while slot is not None and table is not None and slot.file is not None:
             first = not response.spans
             limit = min(stop, response.segment.next_base)
-            cut = table.cut(number, max_bytes - response.length, limit, whole_first=first)
+            cut = table.select(number, max_bytes - response.length, limit, whole_first=first)
             if cut is None:
                 break
             file = slot.file
-            if (fd := self._cache.pin_if_there(file)) is None:
+            if (fd := self._cache.acquire_if_exists(file)) is None:
                 break
             response.spans.append(FileSpan(fd, cut.position, cut.length))
             response.files.append(file)
@@ -224,12 +236,12 @@ class RemoteReader:
             if response.position < slot.stop or len(response.spans) == self._options.spans:
                 break
             slot, number = self._slot_after(response), 0
-            table = None if slot is None else self._pool.ready_now(slot)
+            table = None if slot is None else self._pool.cached_table(slot)
         return response
 
     def _slot_after(self, response: _Response) -> Slot | None:
         """Return the slot that follows *response*, advancing *response* to the next segment if necessary."""
-        if not self._cache.room_for_descriptors():
+        if not self._cache.free_descriptors():
             return None
         if response.position >= response.segment.size_bytes:
             after = self._next_nonempty(response.segment)
@@ -249,42 +261,44 @@ class RemoteReader:
         return None
 
     def _advance_stream(
-        self, part: PartitionId, offset: int, stop: int, stream: Stream | None, response: _Response
+        self, part: PartitionId, offset: int, stop: int, stream: ReadStream | None, response: _Response
     ) -> None:
         """Record the reader's next position, and read ahead if it is sequential. A reader that has reached *stop*
         continues in the local log, so its share of the cache is released."""
         if response.next_offset >= stop:
-            self._streams.ended(part, offset)
+            self._streams.remove(part, offset)
             return
         now_ms = self._clock.monotonic_ms()
         if stream is None:
-            stream = Stream(response.segment, response.position, used_ms=now_ms)
+            stream = ReadStream(response.segment, response.position, used_ms=now_ms)
         else:
             stream.segment, stream.position = response.segment, response.position
             stream.sequential, stream.used_ms = True, now_ms
-        stream.habit = stream.habit.took(response.length)
-        self._streams.moved(part, offset, response.next_offset, stream)
-        if stream.sequential and stream.due():
+        stream.history = stream.history.after_response(response.length)
+        self._streams.advance(part, offset, response.next_offset, stream)
+        if stream.sequential and stream.is_plan_due():
             self._read_ahead(stream, stop)
 
-    def _read_ahead_size(self, stream: Stream) -> Pace:
+    def _read_ahead_size(self, stream: ReadStream) -> ReadAheadSize:
         options = self._options
         full_bytes = options.read_ahead * options.range_bytes
-        active = self._streams.active(self._clock.monotonic_ms())
-        return pace(stream.habit, window_bytes(full_bytes, options.cache_bytes, active), options.range_bytes)
+        active = self._streams.count_active(self._clock.monotonic_ms())
+        return size_read_ahead(
+            stream.history, window_bytes(full_bytes, options.cache_bytes, active), options.range_bytes
+        )
 
-    def _read_ahead(self, stream: Stream, stop: int) -> None:
+    def _read_ahead(self, stream: ReadStream, stop: int) -> None:
         size = self._read_ahead_size(stream)
         stream.planned = stream.segment.base, stream.position, size.step_bytes
-        chain = islice(self._chain(stream.segment, stop), MOST_AHEAD)
-        for step in plan(chain, stream.position, size.window_bytes, size.range_bytes):
-            if isinstance(step, Fetch):
+        chain = islice(self._chain(stream.segment, stop), MAX_PLANNED_SEGMENTS)
+        for step in plan_read_ahead(chain, stream.position, size.window_bytes, size.range_bytes):
+            if isinstance(step, FetchExtent):
                 self._pool.start(step.segment, step.extent, urgent=False)
             elif step.segment.segment_id not in self._index_loads:
                 task = asyncio.create_task(self._load_index_and_read_ahead(step.segment, stream, stop))
                 self._index_loads[step.segment.segment_id] = task
 
-    async def _load_index_and_read_ahead(self, segment: RemoteSegment, stream: Stream, stop: int) -> None:
+    async def _load_index_and_read_ahead(self, segment: RemoteSegment, stream: ReadStream, stop: int) -> None:
         try:
             await self._indexes.boundaries(segment)
         except TierdError as error:
@@ -300,16 +314,16 @@ class RemoteReader:
     def _chain(self, segment: RemoteSegment | None, stop: int) -> Iterator[SegmentState]:
         while segment is not None and segment.base < stop:
             slots = self._pool.slots(segment.segment_id)
-            yield SegmentState(segment, self._indexes.boundaries_now(segment), slots.map)
+            yield SegmentState(segment, self._indexes.cached_boundaries(segment), slots.map)
             segment = self._next_nonempty(segment)
 
     def _release(self, files: list[CacheFile]) -> None:
         for file in files:
-            self._cache.unpin(file)
+            self._cache.release(file)
 
     def _load_existing_files(self) -> None:
         """Register the cache files of an earlier run, and delete the unusable ones."""
-        for name, size_bytes in self._cache.found():
+        for name, size_bytes in self._cache.existing_files():
             extent = ExtentName.parse(name)
             if extent is not None:
                 is_usable = self._pool.restore(extent, size_bytes)

@@ -47,7 +47,7 @@ class Slot:
 
     segment_id: Uuid
     start: int
-    landing: asyncio.Task[None] | None = None
+    loading: asyncio.Task[None] | None = None
     ticket: Ticket | None = None
     file: CacheFile | None = None
     table: BatchTable | None = None
@@ -78,8 +78,8 @@ class SegmentSlots:
         self._slots[slot.start] = slot
         return slot
 
-    def land(self, slot: Slot, file: CacheFile, name: ExtentName) -> None:
-        self.map.settle(slot.start, name.stop)
+    def complete(self, slot: Slot, file: CacheFile, name: ExtentName) -> None:
+        self.map.set_stop(slot.start, name.stop)
         slot.stop, slot.first_offset, slot.next_offset = name.stop, name.first_offset, name.next_offset
         slot.file = file
         insort(self._cached, slot, key=_FIRST)

@@ -17,7 +17,7 @@ _FRONT = struct.Struct(">qiibIhi")
 batches, and `parse_header` would be five times slower."""
 
 
-class Cut(NamedTuple):
+class BatchRange(NamedTuple):
     """A run of complete batches within an extent."""
 
     position: int
@@ -60,9 +60,9 @@ class BatchTable:
         """Return the start of batch *number*, relative to the start of the extent."""
         return self.stops[number - 1] if number else 0
 
-    def batch(self, number: int) -> Cut:
+    def batch(self, number: int) -> BatchRange:
         position = self.position(number)
-        return Cut(position, self.stops[number] - position, self.nexts[number])
+        return BatchRange(position, self.stops[number] - position, self.nexts[number])
 
     def base_offset(self, number: int) -> int:
         return self.bases[number]
@@ -72,7 +72,7 @@ class BatchTable:
         number = bisect_right(self.nexts, offset)
         return number if number < len(self.nexts) else None
 
-    def cut(self, number: int, max_bytes: int, stop: int, *, whole_first: bool) -> Cut | None:
+    def select(self, number: int, max_bytes: int, stop: int, *, whole_first: bool) -> BatchRange | None:
         """Return the batches from *number* on that fit into *max_bytes* and start before offset *stop*, or None. With
         *whole_first*, the first batch is included regardless of its size."""
         position = self.position(number)
@@ -82,10 +82,10 @@ class BatchTable:
         end = min(end, bisect_left(self.bases, stop))
         if end <= number:
             return None
-        return Cut(position, self.stops[end - 1] - position, self.nexts[end - 1])
+        return BatchRange(position, self.stops[end - 1] - position, self.nexts[end - 1])
 
 
-class Walker:
+class BatchTableBuilder:
     """Validates a stream of batches, which starts at byte *at* of object *where*, and builds their table."""
 
     def __init__(self, where: str, at: int, *, floor: int, ceiling: int) -> None:
@@ -109,7 +109,7 @@ class Walker:
             if header is not None:
                 self._add(header)
 
-    def passed(self, piece: bytes) -> bytes:
+    def pass_through(self, piece: bytes) -> bytes:
         self.feed(memoryview(piece))
         return piece
 
@@ -145,9 +145,9 @@ class Walker:
         self._stops.append(self._stop)
 
 
-def walk(data: memoryview, where: str, at: int, *, floor: int, ceiling: int) -> BatchTable | None:
+def build_batch_table(data: memoryview, where: str, at: int, *, floor: int, ceiling: int) -> BatchTable | None:
     """Validate the complete batches in *data*, which starts at byte *at* of object *where*. Return None if there is
     none. The caller detects a partial last batch through `length`. Raises CorruptFile."""
-    builder = Walker(where, at, floor=floor, ceiling=ceiling)
+    builder = BatchTableBuilder(where, at, floor=floor, ceiling=ceiling)
     builder.feed(data)
     return builder.table()

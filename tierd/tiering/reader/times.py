@@ -12,13 +12,13 @@ from typing import TypeVar
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.storage.header import HEADER_BYTES, NO_TIMESTAMP, BatchHeader, parse_header
-from tierd.storage.hidden_timestamps import MAX_AHEAD_MS, Check, SegmentTimes, max_timestamp_of, plan_checks
+from tierd.storage.hidden_timestamps import MAX_AHEAD_MS, SegmentTimes, TimestampCheck, max_timestamp_of, plan_checks
 from tierd.storage.records import Record, iter_records
 from tierd.storage.view import TimestampOffset
 from tierd.tiering.reader.cache import DiskCache
-from tierd.tiering.reader.indexes import RemoteIndexes
+from tierd.tiering.reader.indexes import RemoteIndexCache
 from tierd.tiering.reader.pool import ExtentPool
-from tierd.tiering.reader.table import BatchTable, Cut
+from tierd.tiering.reader.table import BatchRange, BatchTable
 from tierd.tiering.segments import RemoteSegment, SegmentSource
 
 log = logging.getLogger(__name__)
@@ -53,14 +53,14 @@ class _HiddenTimes:
         return next((offset for peak_ms, offset in self.peaks if peak_ms >= timestamp_ms), None)
 
 
-class TimeLookups:
+class TimestampLookup:
     """Event loop only. Catalog rows and records are scanned in threads."""
 
     def __init__(
         self,
         source: SegmentSource,
         pool: ExtentPool,
-        indexes: RemoteIndexes,
+        indexes: RemoteIndexCache,
         cache: DiskCache,
         threads: Executor,
         want_bytes: int,
@@ -101,7 +101,7 @@ class TimeLookups:
             await self._check_dated(segments, checks)
             for segment in reversed(undated):
                 check = checks.get(segment.base)
-                if check is Check.ALL or (check is not None and segment.append_ms + MAX_AHEAD_MS >= known_ms):
+                if check is TimestampCheck.ALL or (check is not None and segment.append_ms + MAX_AHEAD_MS >= known_ms):
                     await self._find_hidden(segment, check)
                     known_ms = max(known_ms, self._largest_ms(segment))
         best: TimestampOffset | None = None
@@ -119,22 +119,22 @@ class TimeLookups:
         hidden_ms = self._hidden_of(segment).largest_ms
         return hidden_ms if segment.largest_timestamp_ms is None else max(hidden_ms, segment.largest_timestamp_ms)
 
-    async def _check_dated(self, segments: list[RemoteSegment], checks: dict[int, Check]) -> None:
+    async def _check_dated(self, segments: list[RemoteSegment], checks: dict[int, TimestampCheck]) -> None:
         """Run the checks of segments that have a timestamp in their manifest, concurrently. These rarely find anything,
         so an unreadable or slow segment does not fail the search."""
 
         async def check(segment: RemoteSegment) -> None:
             try:
                 async with asyncio.timeout(_OPTIONAL_CHECK_S):
-                    if checks[segment.base] is Check.ALL:
-                        await self._find_hidden(segment, Check.ALL)
+                    if checks[segment.base] is TimestampCheck.ALL:
+                        await self._find_hidden(segment, TimestampCheck.ALL)
                     is_complete = self._hidden_of(segment).next_offset >= segment.next_base
                     if is_complete or not await self._last_lacks_timestamp(segment):
                         return
             except (TierdError, TimeoutError) as error:
                 log.debug("segment not checked for missing max timestamps: %s", error, extra={"key": segment.log_key})
                 return
-            await self._find_hidden(segment, Check.ALL)
+            await self._find_hidden(segment, TimestampCheck.ALL)
 
         dated = [candidate for candidate in segments if candidate.base in checks and candidate.largest_timestamp_ms]
         await asyncio.gather(*map(check, dated))
@@ -143,10 +143,10 @@ class TimeLookups:
         last_offset = segment.next_base - 1
         return bool(await self._scan(segment, last_offset, segment.next_base, _lacks_timestamp))
 
-    async def _find_hidden(self, segment: RemoteSegment, check: Check, until_ms: int | None = None) -> None:
+    async def _find_hidden(self, segment: RemoteSegment, check: TimestampCheck, until_ms: int | None = None) -> None:
         """Read the rest of the segment for hidden timestamps, or stop early at one that reaches *until_ms*."""
         hidden = self._hidden.setdefault(segment.segment_id, _HiddenTimes(segment.base))
-        scan, want_bytes = partial(_hidden_in, check is Check.IF_FIRST), _FULL_SCAN_FACTOR * self._want_bytes
+        scan, want_bytes = partial(_hidden_in, check is TimestampCheck.IF_FIRST), _FULL_SCAN_FACTOR * self._want_bytes
         while (begin := hidden.next_offset) < segment.next_base:
             if until_ms is not None and hidden.first_offset_at(until_ms) is not None:
                 return
@@ -217,27 +217,27 @@ class TimeLookups:
                 return None
             slot, table, number = located
             file = located[0].file
-            if (fd := self._cache.pin_if_there(file)) is None:
+            if (fd := self._cache.acquire_if_exists(file)) is None:
                 continue
             try:
                 found = await loop.run_in_executor(self._threads, scan, fd, segment.log_key, table, number)
             finally:
-                self._cache.unpin(file)
+                self._cache.release(file)
             if found is not None:
                 return found
             begin = slot.next_offset
         return None
 
 
-def remote_checks(segments: Iterable[RemoteSegment], timestamp_ms: int) -> dict[int, Check]:
+def remote_checks(segments: Iterable[RemoteSegment], timestamp_ms: int) -> dict[int, TimestampCheck]:
     """`plan_checks` for remote segments, without the checks that their metadata makes unnecessary."""
     by_base = {segment.base: segment for segment in segments}
     times = (SegmentTimes(s.base, s.size_bytes, s.largest_timestamp_ms, s.append_ms) for s in by_base.values())
     checks = plan_checks(times, timestamp_ms)
     for base, check in list(checks.items()):
         segment = by_base[base]
-        is_legacy = check is Check.IF_FIRST and not segment.epochs
-        ends_dated = check is Check.IF_LAST and segment.largest_timestamp_offset == segment.next_base - 1
+        is_legacy = check is TimestampCheck.IF_FIRST and not segment.epochs
+        ends_dated = check is TimestampCheck.IF_LAST and segment.largest_timestamp_offset == segment.next_base - 1
         if is_legacy or ends_dated:
             del checks[base]
     return checks
@@ -267,7 +267,7 @@ def largest_in(fd: int, name: str, table: BatchTable, number: int, start: int, s
     return best
 
 
-def _batches(fd: int, table: BatchTable, number: int, stop: int, name: str) -> Iterator[tuple[BatchHeader, Cut]]:
+def _batches(fd: int, table: BatchTable, number: int, stop: int, name: str) -> Iterator[tuple[BatchHeader, BatchRange]]:
     for n in range(number, len(table)):
         if table.bases[n] >= stop:
             return
@@ -290,11 +290,11 @@ def _lacks_timestamp(fd: int, name: str, table: BatchTable, number: int) -> bool
     return parse_header(os.pread(fd, HEADER_BYTES, table.position(number)), 0, name).lacks_max_timestamp
 
 
-def _max_timestamp(fd: int, header: BatchHeader, at: Cut) -> int:
+def _max_timestamp(fd: int, header: BatchHeader, at: BatchRange) -> int:
     return max_timestamp_of(header, partial(os.pread, fd, at.length, at.position))
 
 
-def _records(fd: int, header: BatchHeader, at: Cut, name: str) -> Iterator[Record]:
+def _records(fd: int, header: BatchHeader, at: BatchRange, name: str) -> Iterator[Record]:
     return iter_records(os.pread(fd, at.length, at.position), header, name)
 
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
-from tierd.storage.batch import encode_batch, patch, walk
+from tierd.storage.batch import assign_offset_and_epoch, encode_batch, iter_batches
 from tierd.storage.header import parse_header
 from tierd.storage.records import Record, iter_records
 from tierd.wire.primitives import I32, compact_string, uvarint
@@ -27,7 +27,7 @@ _BATCH_RECORDS = 1000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class BootTopic:
+class BootstrapTopic:
     name: str
     topic_id: Uuid
     config: Mapping[str, str]
@@ -35,10 +35,10 @@ class BootTopic:
     """For each partition, an epoch higher than any in its log."""
 
 
-def with_topics(raw: bytes, where: str, node_id: int, directory_id: Uuid, topics: Sequence[BootTopic]) -> bytes:
+def with_topics(raw: bytes, where: str, node_id: int, directory_id: Uuid, topics: Sequence[BootstrapTopic]) -> bytes:
     """Return the file *raw* with its topics replaced by *topics*. Raises CorruptFile if it is not a bootstrap file.
     Each partition gets one replica, in *directory_id* on *node_id*."""
-    batches = [(header, raw[at : at + header.size_bytes]) for at, header in walk(raw, where)]
+    batches = [(header, raw[at : at + header.size_bytes]) for at, header in iter_batches(raw, where)]
     if len(batches) < 2 or not (batches[0][0].control and batches[-1][0].control):
         raise CorruptFile(
             where, 0, "not a bootstrap file from `kafka-storage.sh format`: the header or footer batch is missing"
@@ -59,7 +59,7 @@ def with_topics(raw: bytes, where: str, node_id: int, directory_id: Uuid, topics
         out += encode_batch([Record(offset + i, timestamp_ms, None, value) for i, value in enumerate(chunk)])
         offset += len(chunk)
     end = bytearray(foot)
-    patch(end, 0, offset, parse_header(foot).leader_epoch)
+    assign_offset_and_epoch(end, 0, offset, parse_header(foot).leader_epoch)
     return bytes(out + end)
 
 
@@ -68,7 +68,7 @@ def _is_topic_record(record: Record) -> bool:
     return record.value is not None and record.value[:1] == b"\x01" and record.value[1] in (_TOPIC, _PARTITION, _CONFIG)
 
 
-def _records(topic: BootTopic, node_id: int, directory_id: Uuid) -> Iterator[bytes]:
+def _records(topic: BootstrapTopic, node_id: int, directory_id: Uuid) -> Iterator[bytes]:
     topic_id = topic.topic_id.raw
     yield _framed(_TOPIC, 0, compact_string(topic.name) + topic_id + _NO_TAGS)
     replicas = uvarint(2) + I32.pack(node_id)

@@ -6,26 +6,28 @@ from pathlib import Path
 from tierd.base.disk import Disk
 from tierd.remote.indexes import IndexFiles
 from tierd.storage.names import Suffix
-from tierd.storage.producers import Producers
-from tierd.storage.replay import take_in
+from tierd.storage.producers import ProducerStateManager
+from tierd.storage.replay import apply_batch
 from tierd.storage.scan import SegmentScan, pread
 from tierd.storage.snapshot import encode_snapshot
 from tierd.storage.sparse import OffsetEntries, TimeEntries
 from tierd.storage.txnindex import encode_txn_index, parse_txn_index
-from tierd.tiering.batches import batches_of
-from tierd.tiering.restore.pieces import Piece
+from tierd.tiering.batches import iter_batches
+from tierd.tiering.restore.pieces import SegmentPrefix
 
 
-def cut_off(disk: Disk, path: Path, prefix: Piece, files: IndexFiles, producers: Producers) -> dict[Suffix, bytes]:
+def truncate_segment(
+    disk: Disk, path: Path, prefix: SegmentPrefix, files: IndexFiles, producers: ProducerStateManager
+) -> dict[Suffix, bytes]:
     """Durably truncate the validated segment at *path* to *prefix*, and return the contents of its other files.
     *producers* is the producer state at the start of the segment. Raises CorruptFile, DiskFull, OSError."""
     position, latest_ms, latest_offset = 0, -1, prefix.base
     with path.open("rb", buffering=0) as reader:
         scan = SegmentScan(pread(reader.fileno()), path.stat().st_size, prefix.base, str(path))
-        for _, header, batch in batches_of(scan):
+        for _, header, batch in iter_batches(scan):
             if header.next_offset > prefix.stop:
                 break
-            take_in(producers, header, batch, 0)
+            apply_batch(producers, header, batch, 0)
             position = scan.good_bytes
             if header.max_timestamp_ms > latest_ms:
                 latest_ms, latest_offset = header.max_timestamp_ms, header.last_offset
@@ -44,7 +46,7 @@ def cut_off(disk: Disk, path: Path, prefix: Piece, files: IndexFiles, producers:
     return contents | ({Suffix.TXN_INDEX: encode_txn_index(aborted)} if aborted else {})
 
 
-def _truncated_offset_index(files: IndexFiles, prefix: Piece, position: int) -> OffsetEntries:
+def _truncated_offset_index(files: IndexFiles, prefix: SegmentPrefix, position: int) -> OffsetEntries:
     segment = prefix.segment
     entries = OffsetEntries.from_bytes(files.offset, segment.base, segment.indexes_key, segment.size_bytes)
     count = bisect_left(entries.positions, position)
@@ -52,7 +54,7 @@ def _truncated_offset_index(files: IndexFiles, prefix: Piece, position: int) -> 
     return entries
 
 
-def _truncated_time_index(files: IndexFiles, prefix: Piece, latest_ms: int, latest_offset: int) -> TimeEntries:
+def _truncated_time_index(files: IndexFiles, prefix: SegmentPrefix, latest_ms: int, latest_offset: int) -> TimeEntries:
     """Truncate the time index. Its last entry is the largest timestamp, as after a segment roll."""
     segment = prefix.segment
     entries = TimeEntries.from_bytes(files.timestamp, segment.base, segment.indexes_key, segment.next_base)

@@ -18,28 +18,28 @@ from tierd.remote.open import Bucket
 from tierd.storage.snapshot import ProducerEntry
 from tierd.tiering.batches import remote_batches
 from tierd.tiering.reader.times import remote_checks
-from tierd.tiering.restore.pieces import Piece, producers_before, snapshot_at_end
+from tierd.tiering.restore.pieces import SegmentPrefix, producers_before, snapshot_at_end
 from tierd.tiering.restore.plan import PartitionPlan
-from tierd.tiering.restore.run import Progress
-from tierd.tiering.restore.transactions import SPREAD_MS, Transaction, settle
-from tierd.tiering.restore.walk import Bound, Walk
+from tierd.tiering.restore.run import RestoreProgress
+from tierd.tiering.restore.transactions import SPREAD_MS, Transaction, find_consistent_cuts
+from tierd.tiering.restore.walk import CutScan, CutTarget
 
 log = logging.getLogger(__name__)
 
-_NO_TARGET = Bound()
+_NO_TARGET = CutTarget()
 
 
-class CutUnknown(TierdError): ...
+class CutPointUnreadable(TierdError): ...
 
 
 @dataclass(slots=True)
 class _PartitionState:
     plan: PartitionPlan
-    bound: Bound
+    bound: CutTarget
     cut: int
     requested: int
     """The cut according to the target alone, before transactions are considered."""
-    scans: dict[int, Walk] = field(default_factory=dict)
+    scans: dict[int, CutScan] = field(default_factory=dict)
     """By index in `prefixes`."""
     snapshots: dict[int, list[ProducerEntry]] = field(default_factory=dict)
     """The producer state at the end of each segment, by index."""
@@ -47,8 +47,8 @@ class _PartitionState:
     """The transactions that are open at the remote end offset, if the cut is after the last segment."""
 
     @property
-    def pieces(self) -> Sequence[Piece]:
-        return self.plan.pieces
+    def pieces(self) -> Sequence[SegmentPrefix]:
+        return self.plan.prefixes
 
     @property
     def cut_index(self) -> int:
@@ -77,12 +77,12 @@ class _PartitionState:
 
 
 @dataclass(slots=True)
-class Cutting:
+class CutPointFinder:
     """Computes consistent cuts for all partitions of a restore. Call `run` once."""
 
     bucket: Bucket
     threads: int
-    report: Callable[[Progress], None] = lambda _: None
+    report: Callable[[RestoreProgress], None] = lambda _: None
     """Receives the number and size of the segments read so far."""
     _partitions: dict[PartitionId, _PartitionState] = field(default_factory=dict)
     _lock: threading.Lock = field(default_factory=threading.Lock)
@@ -90,7 +90,7 @@ class Cutting:
     _bytes: int = 0
 
     def run(
-        self, plans: Iterable[PartitionPlan], bounds: Mapping[PartitionId, Bound], *, settled: bool = False
+        self, plans: Iterable[PartitionPlan], bounds: Mapping[PartitionId, CutTarget], *, settled: bool = False
     ) -> list[PartitionPlan]:
         """Return *plans* truncated according to *bounds*. A partition without a target keeps its end.
 
@@ -112,7 +112,7 @@ class Cutting:
     def _lower(self) -> bool:
         """Move the cuts back to transaction boundaries. Return True if none moved."""
         before = {part: state.cut for part, state in self._partitions.items()}
-        cuts = settle(before, {part: state.transactions() for part, state in self._partitions.items()})
+        cuts = find_consistent_cuts(before, {part: state.transactions() for part, state in self._partitions.items()})
         for part, cut in cuts.items():
             self._partitions[part].cut = cut
         return cuts == before
@@ -133,7 +133,7 @@ class Cutting:
         if state.bound.offset is not None:
             state.cut = state.requested = min(state.bound.offset, state.plan.log_end)
         if state.cut_index == len(state.pieces) and state.pieces:
-            scan = Walk(_NO_TARGET).run(self._snapshot(state, len(state.pieces) - 1), ())
+            scan = CutScan(_NO_TARGET).run(self._snapshot(state, len(state.pieces) - 1), ())
             state.hanging = dict(scan.transactions)
 
     def _find_cut(self, state: _PartitionState, suspects: Container[int]) -> int | None:
@@ -156,7 +156,7 @@ class Cutting:
         prefix, producers = state.pieces[at], list[ProducerEntry]()
         try:
             producers = producers_before(self.bucket, state.pieces, at).entries()
-            state.scans[at] = Walk(state.bound).run(
+            state.scans[at] = CutScan(state.bound).run(
                 producers, remote_batches(self.bucket, prefix.segment, prefix.size_bytes)
             )
         except (NotFound, CorruptFile) as error:
@@ -164,13 +164,15 @@ class Cutting:
                 message = (
                     f"cannot find the restore point of {state.plan.name}: the segment is missing or corrupt: {error}"
                 )
-                raise CutUnknown(f"{message}; restore the whole partition, or choose another restore point") from error
-            state.scans[at] = Walk(_NO_TARGET).run(producers, ())
+                raise CutPointUnreadable(
+                    f"{message}; restore the whole partition, or choose another restore point"
+                ) from error
+            state.scans[at] = CutScan(_NO_TARGET).run(producers, ())
         with self._lock:
             self._read += 1
             self._bytes += prefix.size_bytes
             self.report(
-                Progress(
+                RestoreProgress(
                     self._read, self._read, self._bytes, self._bytes, f"finding the restore point of {state.plan.name}"
                 )
             )
@@ -253,7 +255,7 @@ def _suspects(state: _PartitionState) -> set[int]:
     return set(remote_checks((replace(prefix.segment, append_ms=until_ms) for prefix in state.pieces), until_ms))
 
 
-def _may_reach(prefix: Piece, bound: Bound) -> bool:
+def _may_reach(prefix: SegmentPrefix, bound: CutTarget) -> bool:
     if bound.offset is not None:
         return prefix.stop > bound.offset
     latest_ms = prefix.segment.largest_timestamp_ms
@@ -263,5 +265,5 @@ def _may_reach(prefix: Piece, bound: Bound) -> bool:
 def _truncated_plan(state: _PartitionState) -> PartitionPlan:
     if state.cut >= state.plan.log_end:
         return state.plan
-    places = {offset: position for scan in state.scans.values() for offset, position in scan.places.items()}
+    places = {offset: position for scan in state.scans.values() for offset, position in scan.positions.items()}
     return state.plan.cut_at(state.cut, places.get(state.cut), torn=state.cut < state.requested)

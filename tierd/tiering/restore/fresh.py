@@ -6,14 +6,14 @@ from pathlib import Path
 from tierd.base.disk import Disk
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.storage import names
-from tierd.storage.compaction.unfinished import end_of
+from tierd.storage.compaction.unfinished import read_end_offset
 from tierd.storage.epochs import EpochEntry, encode_epochs
 from tierd.storage.header import parse_header
 from tierd.storage.indexing import IndexBuilder
 from tierd.storage.metadata import encode_partition_metadata
 from tierd.storage.names import Suffix, log_file, partition_directory, segment_file
 from tierd.storage.snapshot import encode_snapshot
-from tierd.tiering.restore.partition import under_way
+from tierd.tiering.restore.partition import staging_path
 
 _INTERVAL_BYTES = 4096
 EPOCH = 0
@@ -23,9 +23,9 @@ EPOCH = 0
 def make_partition(disk: Disk, root: Path, name: TopicPartition, topic_id: Uuid, batches: Sequence[bytes]) -> int:
     """Durably create the partition in *root* from *batches*, which start at offset 0, and return its log end offset. A
     directory from an earlier run is kept. Raises DiskFull, OSError."""
-    folder, final = under_way(root, name, topic_id), root / partition_directory(name)
+    folder, final = staging_path(root, name, topic_id), root / partition_directory(name)
     if final.exists():
-        return end_of(final / log_file(0), 0)
+        return read_end_offset(final / log_file(0), 0)
     builder, end, position = IndexBuilder(0), 0, 0
     for raw in batches:
         header = parse_header(raw)

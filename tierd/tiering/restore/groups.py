@@ -12,13 +12,13 @@ from tierd.remote.groups import GroupFile, GroupOffset, GroupOffsets, parse_grou
 from tierd.remote.keys import Series
 from tierd.remote.open import Bucket
 from tierd.tiering.numbered_files import list_files
-from tierd.tiering.restore.plan import PartitionPlan, Plan
+from tierd.tiering.restore.plan import PartitionPlan, RestorePlan
 
 log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Clamped:
+class RestoredOffsets:
     taken_ms: int
     groups: tuple[GroupOffsets, ...]
     """With the names and ids of the restored topics."""
@@ -32,7 +32,7 @@ class Clamped:
         return sum(len(group.offsets) for group in self.groups)
 
 
-def find_groups(bucket: Bucket, until_ms: int | None) -> GroupFile | None:
+def find_offsets_backup(bucket: Bucket, until_ms: int | None) -> GroupFile | None:
     """Return the newest backup taken by *until_ms*, or else the oldest one, whose later commits will be clamped. Return
     None if the bucket has no valid backup. Raises NewerFormat, RemoteUnavailable."""
     last = None
@@ -57,7 +57,7 @@ def _files(bucket: Bucket) -> Iterator[GroupFile]:
             log.warning("skipping a corrupt group offsets backup: %s", error)
 
 
-def clamp(file: GroupFile, plan: Plan, ids: Mapping[Uuid, Uuid], now_ms: int) -> Clamped:
+def clamp_offsets(file: GroupFile, plan: RestorePlan, ids: Mapping[Uuid, Uuid], now_ms: int) -> RestoredOffsets:
     """Map the offsets in *file* to the restored partitions. *ids* maps source topic ids to restored ones. The commit
     time becomes *now_ms*, so that the offsets do not expire before the group can reconnect."""
     by_id = {(entry.source.topic_id, entry.name.partition): entry for entry in plan.partitions}
@@ -76,7 +76,7 @@ def clamp(file: GroupFile, plan: Plan, ids: Mapping[Uuid, Uuid], now_ms: int) ->
             set_back += entry.offset > part.log_end
         if kept:
             groups.append(GroupOffsets(group.group, tuple(kept)))
-    return Clamped(taken_ms=file.taken_ms, groups=tuple(groups), set_back=set_back, dropped=dropped)
+    return RestoredOffsets(taken_ms=file.taken_ms, groups=tuple(groups), set_back=set_back, dropped=dropped)
 
 
 def _clamped(committed: GroupOffset, part: PartitionPlan, topic_id: Uuid, now_ms: int) -> GroupOffset:

@@ -5,13 +5,13 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from tierd.base.disk import Disk, publish
+from tierd.base.disk import Disk, write_atomically
 from tierd.base.ids import ID_BYTES, Uuid
-from tierd.remote.documents import Document, Id
+from tierd.remote.documents import DocumentCodec, Id
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class NewId:
+class TopicIdMapping:
     """A restored topic gets a new id unless ids are kept, so that it and its source can both continue in one bucket."""
 
     source: Id
@@ -19,21 +19,21 @@ class NewId:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class End:
+class EndOffset:
     topic: str
     partition: int
     offset: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Asked:
+class RestoreRequest:
     """The parameters of a restore. A resumed run must have the same ones."""
 
     url: str
     wanted: tuple[str, ...] = ()
     """The requested topic names. Empty means all topics."""
     until_ms: int | None = None
-    ends: tuple[End, ...] = ()
+    ends: tuple[EndOffset, ...] = ()
     """The requested end offsets. Other partitions end at their remote end offset."""
 
     keep_ids: bool = False
@@ -53,12 +53,12 @@ class Asked:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Journal:
-    asked: Asked
-    topics: tuple[NewId, ...] = ()
+class RestoreJournal:
+    asked: RestoreRequest
+    topics: tuple[TopicIdMapping, ...] = ()
     groups_id: Id | None = None
     """The topic id of the restored `__consumer_offsets` topic."""
-    ends: tuple[End, ...] = ()
+    ends: tuple[EndOffset, ...] = ()
     """The computed cuts of all partitions. They must not move if the bucket has grown by the next run."""
 
     def new_id(self, source: Uuid) -> Uuid:
@@ -69,20 +69,22 @@ class Journal:
         """The restored topic ids by source topic id."""
         return {mapping.source: mapping.topic_id for mapping in self.topics}
 
-    def with_ids(self, sources: Iterable[Uuid]) -> "Journal":
+    def with_ids(self, sources: Iterable[Uuid]) -> "RestoreJournal":
         """Return a journal with an id for each of *sources*, keeping the ids already assigned."""
         known = {mapping.source for mapping in self.topics}
-        new = (NewId(source=source, topic_id=self._id_for(source)) for source in sources if source not in known)
+        new = (
+            TopicIdMapping(source=source, topic_id=self._id_for(source)) for source in sources if source not in known
+        )
         return replace(self, topics=(*self.topics, *new), groups_id=self.groups_id or _random_id())
 
     def _id_for(self, source: Uuid) -> Uuid:
         return source if self.asked.keep_ids else _random_id()
 
 
-JOURNAL = Document(Journal)
+JOURNAL = DocumentCodec(RestoreJournal)
 
 
-def load(path: Path) -> Journal | None:
+def load_journal(path: Path) -> RestoreJournal | None:
     """Return None if no restore is in progress. Raises CorruptFile."""
     try:
         return JOURNAL.parse(path.read_bytes(), str(path))
@@ -90,9 +92,9 @@ def load(path: Path) -> Journal | None:
         return None
 
 
-def keep(disk: Disk, path: Path, journal: Journal) -> None:
+def save_journal(disk: Disk, path: Path, journal: RestoreJournal) -> None:
     """Write the journal durably. Raises DiskFull, OSError."""
-    publish(disk, path, JOURNAL.encode(journal))
+    write_atomically(disk, path, JOURNAL.encode(journal))
 
 
 def _random_id() -> Uuid:

@@ -10,13 +10,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from uuid import UUID
 
-from tierd.base.disk import Disk, publish
+from tierd.base.disk import Disk, write_atomically
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.remote.heads import Gap
-from tierd.storage.aborted import torn_at
-from tierd.storage.compaction.unfinished import end_of
+from tierd.storage.aborted import abort_open_transactions
+from tierd.storage.compaction.unfinished import read_end_offset
 from tierd.storage.epochs import EpochEntry
-from tierd.storage.lineage import Lineage
+from tierd.storage.lineage import LeaderEpochCache
 from tierd.storage.metadata import encode_partition_metadata
 from tierd.storage.names import (
     LEADER_EPOCH_CHECKPOINT,
@@ -31,14 +31,14 @@ from tierd.storage.names import (
     segment_file,
 )
 from tierd.storage.txnindex import encode_txn_index, parse_txn_index
-from tierd.tiering.gaps import holes
+from tierd.tiering.gaps import find_holes
 from tierd.tiering.restore.plan import PartitionPlan
 from tierd.tiering.verify.facts import LOST_IN_SOURCE
 from tierd.tiering.verify.verdicts import Finding, Verdict
 
 
 @dataclass(frozen=True, slots=True)
-class Lost:
+class LostRange:
     """Offsets [start, stop) that are missing from the bucket."""
 
     start: int
@@ -48,7 +48,7 @@ class Lost:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Restored:
+class RestoredPartition:
     """The result for one partition, which has offsets [log_start, log_end)."""
 
     plan: PartitionPlan
@@ -57,19 +57,19 @@ class Restored:
     log_end: int
     size_bytes: int
     """The total size of its `.log` files."""
-    lost: tuple[Lost, ...]
+    lost: tuple[LostRange, ...]
     warnings: tuple[Finding, ...] = ()
     """Offsets without a record that compaction removed or could have removed."""
 
 
-def under_way(root: Path, name: TopicPartition, topic_id: Uuid) -> Path:
+def staging_path(root: Path, name: TopicPartition, topic_id: Uuid) -> Path:
     """Return the temporary directory of a partition. It is the same in every run of one restore."""
     digest = hashlib.sha256(str(PartitionId(topic_id, name.partition)).encode()).digest()
     return root / marked_directory(name, UUID(bytes=digest[:16]), DirectoryMark.DELETE)
 
 
 @dataclass(frozen=True, slots=True)
-class Folder:
+class PartitionDirectory:
     """A partition that is being restored into the data directory *root*."""
 
     root: Path
@@ -84,12 +84,12 @@ class Folder:
 
     @property
     def path(self) -> Path:
-        return under_way(self.root, self.plan.name, self.topic_id)
+        return staging_path(self.root, self.plan.name, self.topic_id)
 
     def finish(self, disk: Disk) -> None:
         """Write the remaining files and durably rename the directory to its final name. Raises DiskFull, OSError."""
-        ends = [item.stop for item in self.plan.pieces if item.base not in self.failed]
-        bases = [item.base for item in self.plan.pieces if item.base not in self.failed]
+        ends = [item.stop for item in self.plan.prefixes if item.base not in self.failed]
+        bases = [item.base for item in self.plan.prefixes if item.base not in self.failed]
         if not bases or _end(self.path, bases[-1]) != self.plan.log_end:
             # Add an empty active segment, so that the offsets of lost or compacted records are not reused.
             bases.append(self.plan.log_end)
@@ -99,7 +99,7 @@ class Folder:
         for base, stop, following in zip(bases, ends, bases[1:], strict=False):
             if stop < following:
                 self._abort_open_transactions(disk, base, stop, following)
-        lineage = Lineage(self.path, disk, [EpochEntry(item.epoch, item.start) for item in self.plan.epochs])
+        lineage = LeaderEpochCache(self.path, disk, [EpochEntry(item.epoch, item.start) for item in self.plan.epochs])
         lineage.cut_start(max(self.plan.log_start, bases[0]))
         lineage.save()
         disk.write_new(self.path / PARTITION_METADATA, encode_partition_metadata(self.topic_id))
@@ -114,10 +114,14 @@ class Folder:
             self.path / segment_file(stop, Suffix.SNAPSHOT),
             self.path / segment_file(base, Suffix.TXN_INDEX),
         )
-        aborted = torn_at(snapshot.read_bytes(), stop, str(snapshot))[: following - stop] if snapshot.exists() else []
+        aborted = (
+            abort_open_transactions(snapshot.read_bytes(), stop, str(snapshot))[: following - stop]
+            if snapshot.exists()
+            else []
+        )
         if aborted:
             existing = parse_txn_index(index.read_bytes(), str(index)) if index.exists() else []
-            publish(
+            write_atomically(
                 disk, index, encode_txn_index([*(entry for entry in existing if entry.marker_offset < stop), *aborted])
             )
 
@@ -131,18 +135,18 @@ class Folder:
             if file is None or file.mark is not Mark.NONE or file.offset not in wanted:
                 disk.unlink(path)
 
-    def result(self, accepted: Sequence[Gap], missing: Sequence[Finding] = ()) -> Restored:
+    def result(self, accepted: Sequence[Gap], missing: Sequence[Finding] = ()) -> RestoredPartition:
         """Describe the finished directory. *missing* has the offsets without a record inside its segments."""
         spans = [(gap.start, gap.stop) for gap in accepted]
         inside = [
-            Lost(finding.start, finding.stop, finding.reason, not holes(spans, finding.start, finding.stop))
+            LostRange(finding.start, finding.stop, finding.reason, not find_holes(spans, finding.start, finding.stop))
             for finding in missing
             if finding.verdict is Verdict.FAILURE
         ]
         sizes = _log_sizes(self.final)
         last = max(sizes)
         end, start = _end(self.final, last), max(self.plan.log_start, min(sizes))
-        return Restored(
+        return RestoredPartition(
             plan=self.plan,
             topic_id=self.topic_id,
             log_start=min(start, end),
@@ -152,18 +156,21 @@ class Folder:
             warnings=tuple(finding for finding in missing if finding.verdict is Verdict.WARNING),
         )
 
-    def _lost(self, sizes: Mapping[int, int], end: int, accepted: Sequence[Gap]) -> list[Lost]:
+    def _lost(self, sizes: Mapping[int, int], end: int, accepted: Sequence[Gap]) -> list[LostRange]:
         found, at = [], self.plan.log_start
-        restored = [prefix for prefix in self.plan.pieces if prefix.base in sizes]
+        restored = [prefix for prefix in self.plan.prefixes if prefix.base in sizes]
         restored += filter(None, [self.plan.emptied])
         spans = [(gap.start, gap.stop) for gap in accepted]
         for base, next_base in [*((prefix.base, prefix.stop) for prefix in restored), (end, end)]:
             if at < base:
                 reasons = [error for where, error in sorted(self.failed.items()) if at <= where < base]
-                is_accepted = not holes(spans, at, base)
-                found.append(Lost(at, base, "; ".join(reasons) or "no segment has these offsets", is_accepted))
+                is_accepted = not find_holes(spans, at, base)
+                found.append(LostRange(at, base, "; ".join(reasons) or "no segment has these offsets", is_accepted))
             at = max(at, next_base)
-        return [*found, *(Lost(*span, LOST_IN_SOURCE, not holes(spans, *span)) for span in self.plan.lost_end)]
+        return [
+            *found,
+            *(LostRange(*span, LOST_IN_SOURCE, not find_holes(spans, *span)) for span in self.plan.lost_end),
+        ]
 
 
 def _log_sizes(folder: Path) -> dict[int, int]:
@@ -173,4 +180,4 @@ def _log_sizes(folder: Path) -> dict[int, int]:
 
 def _end(folder: Path, base: int) -> int:
     path = folder / log_file(base)
-    return end_of(path, base) if path.stat().st_size else base
+    return read_end_offset(path, base) if path.stat().st_size else base

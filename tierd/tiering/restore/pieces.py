@@ -6,15 +6,15 @@ from itertools import pairwise
 
 from tierd.base.errors import CorruptFile
 from tierd.remote.open import Bucket
-from tierd.storage.producers import Producers
+from tierd.storage.producers import ProducerStateManager
 from tierd.storage.snapshot import ProducerEntry, parse_snapshot
-from tierd.tiering.batches import remote_batches, replayed
+from tierd.tiering.batches import remote_batches, replay_producers
 from tierd.tiering.seeds import read_seed
 from tierd.tiering.segments import RemoteSegment
 
 
 @dataclass(frozen=True, slots=True)
-class Piece:
+class SegmentPrefix:
     """The batches of a segment before offset *stop*, which are its first *size_bytes*. Usually the whole segment."""
 
     segment: RemoteSegment
@@ -30,11 +30,11 @@ class Piece:
         return self.stop == self.segment.next_base
 
 
-def whole(segment: RemoteSegment) -> Piece:
-    return Piece(segment, segment.next_base, segment.size_bytes)
+def whole_segment(segment: RemoteSegment) -> SegmentPrefix:
+    return SegmentPrefix(segment, segment.next_base, segment.size_bytes)
 
 
-def piece_below(bucket: Bucket, segment: RemoteSegment, stop: int) -> Piece:
+def prefix_below(bucket: Bucket, segment: RemoteSegment, stop: int) -> SegmentPrefix:
     """Return the prefix before *stop*, where an overlapping segment starts. Raises what `remote_batches` raises."""
     for position, header, _ in remote_batches(bucket, segment):
         if header.next_offset > stop:
@@ -42,8 +42,8 @@ def piece_below(bucket: Bucket, segment: RemoteSegment, stop: int) -> Piece:
                 raise CorruptFile(
                     segment.stem, position, f"offset {stop}, where the next segment starts, is not at a batch boundary"
                 )
-            return Piece(segment, stop, position)
-    return Piece(segment, stop, segment.size_bytes)
+            return SegmentPrefix(segment, stop, position)
+    return SegmentPrefix(segment, stop, segment.size_bytes)
 
 
 def snapshot_at_end(bucket: Bucket, segment: RemoteSegment) -> list[ProducerEntry]:
@@ -53,17 +53,17 @@ def snapshot_at_end(bucket: Bucket, segment: RemoteSegment) -> list[ProducerEntr
     return parse_snapshot(read_seed(bucket, segment).snapshot, segment.indexes_key)
 
 
-def producers_before(bucket: Bucket, prefixes: Sequence[Piece], at: int) -> Producers:
+def producers_before(bucket: Bucket, prefixes: Sequence[SegmentPrefix], at: int) -> ProducerStateManager:
     """Return the producer state at the start of `prefixes[at]`; empty after a gap. Raises as `remote_batches` does."""
     earlier = [number for number in range(at) if prefixes[number].segment.size_bytes]
     if not earlier or not _are_contiguous(prefixes[earlier[-1] : at + 1]):
-        return Producers()
+        return ProducerStateManager()
     last = earlier[-1]
     if prefixes[last].is_whole:
-        return Producers.from_entries(snapshot_at_end(bucket, prefixes[last].segment), 0)
+        return ProducerStateManager.from_entries(snapshot_at_end(bucket, prefixes[last].segment), 0)
     producers = producers_before(bucket, prefixes, last)
-    return replayed(producers, remote_batches(bucket, prefixes[last].segment, prefixes[last].size_bytes))
+    return replay_producers(producers, remote_batches(bucket, prefixes[last].segment, prefixes[last].size_bytes))
 
 
-def _are_contiguous(prefixes: Sequence[Piece]) -> bool:
+def _are_contiguous(prefixes: Sequence[SegmentPrefix]) -> bool:
     return all(before.stop == after.base for before, after in pairwise(prefixes))

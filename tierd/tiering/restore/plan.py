@@ -5,7 +5,7 @@ from dataclasses import dataclass, field, replace
 from difflib import get_close_matches
 from itertools import pairwise
 
-from tierd.base.errors import CorruptFile, StartRefused, Usage
+from tierd.base.errors import CorruptFile, StartRefused, UsageError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.remote.errors import NotFound
 from tierd.remote.manifest import EpochStart
@@ -13,10 +13,10 @@ from tierd.remote.open import Bucket
 from tierd.remote.topics import list_topic_keys
 from tierd.remote.view import ArchivedTopic
 from tierd.storage.names import is_topic
-from tierd.tiering.archive.survey import Survey
+from tierd.tiering.archive.survey import BucketInventory
 from tierd.tiering.lifecycle import CopyState
-from tierd.tiering.restore.journal import End
-from tierd.tiering.restore.pieces import Piece, piece_below, whole
+from tierd.tiering.restore.journal import EndOffset
+from tierd.tiering.restore.pieces import SegmentPrefix, prefix_below, whole_segment
 from tierd.tiering.segments import RemoteSegment
 from tierd.tiering.verify.coverage import LossEvidence
 
@@ -32,7 +32,7 @@ class PartitionPlan:
     log_start: int
     log_end: int
     epochs: tuple[EpochStart, ...]
-    pieces: tuple[Piece, ...]
+    prefixes: tuple[SegmentPrefix, ...]
     """In offset order. Empty ones have no objects."""
     source_end: int
     """The remote end offset."""
@@ -43,7 +43,7 @@ class PartitionPlan:
     evidence: LossEvidence = field(default_factory=LossEvidence)
     complete: frozenset[Uuid] = frozenset()
     """The segments whose record count shows that every offset has a record."""
-    emptied: Piece | None = None
+    emptied: SegmentPrefix | None = None
     """The part of a segment before the cut, if it has no batch. No file is written for it."""
 
     @property
@@ -52,17 +52,17 @@ class PartitionPlan:
 
     @property
     def segments(self) -> tuple[RemoteSegment, ...]:
-        return tuple(prefix.segment for prefix in self.pieces)
+        return tuple(prefix.segment for prefix in self.prefixes)
 
     @property
     def size_bytes(self) -> int:
         """The disk space needed for its log and index files."""
-        return sum(prefix.size_bytes + prefix.segment.indexes_bytes for prefix in self.pieces)
+        return sum(prefix.size_bytes + prefix.segment.indexes_bytes for prefix in self.prefixes)
 
     @property
     def missing(self) -> tuple[tuple[int, int], ...]:
-        ends = (self.log_start, *(prefix.stop for prefix in self.pieces))
-        holes = ((end, prefix.base) for end, prefix in zip(ends, self.pieces, strict=False) if end < prefix.base)
+        ends = (self.log_start, *(prefix.stop for prefix in self.prefixes))
+        holes = ((end, prefix.base) for end, prefix in zip(ends, self.prefixes, strict=False) if end < prefix.base)
         return (*holes, *self.lost_end)
 
     @property
@@ -74,17 +74,17 @@ class PartitionPlan:
     def cut_at(self, offset: int, position: int | None, *, torn: bool) -> "PartitionPlan":
         """Return the plan truncated before *offset*, which is at byte *position* of its segment."""
         end = max(offset, self.log_start)
-        pieces = [item for item in self.pieces if item.base < end] if offset > self.log_start else []
+        pieces = [item for item in self.prefixes if item.base < end] if offset > self.log_start else []
         emptied = None
         if pieces and pieces[-1].stop > end:
             last = pieces.pop()
             assert position is not None or not last.size_bytes
             if position:
-                pieces.append(Piece(last.segment, end, position))
+                pieces.append(SegmentPrefix(last.segment, end, position))
             else:
-                emptied = Piece(last.segment, end, 0)
+                emptied = SegmentPrefix(last.segment, end, 0)
         epochs = tuple(item for item in self.epochs if item.start < end)
-        return replace(self, log_end=end, pieces=tuple(pieces), epochs=epochs, torn=torn, emptied=emptied)
+        return replace(self, log_end=end, prefixes=tuple(pieces), epochs=epochs, torn=torn, emptied=emptied)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -94,7 +94,7 @@ class TopicPlan:
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class RestorePlan:
     url: str
     by_tierd: bool
     """Whether tierd wrote the bucket, which then also has the topic settings."""
@@ -113,36 +113,37 @@ class Plan:
         return sum(partition.size_bytes for partition in self.partitions)
 
     @property
-    def ends(self) -> tuple[End, ...]:
+    def ends(self) -> tuple[EndOffset, ...]:
         return tuple(
-            End(topic=plan.name.topic, partition=plan.name.partition, offset=plan.log_end) for plan in self.partitions
+            EndOffset(topic=plan.name.topic, partition=plan.name.partition, offset=plan.log_end)
+            for plan in self.partitions
         )
 
-    def ending(self, partitions: Iterable[PartitionPlan]) -> "Plan":
+    def with_partitions(self, partitions: Iterable[PartitionPlan]) -> "RestorePlan":
         """Return the plan with each partition replaced by the one in *partitions* that has the same source."""
         by_source = {plan.source: plan for plan in partitions}
         topics = (replace(old, partitions=tuple(by_source[p.source] for p in old.partitions)) for old in self.topics)
         return replace(self, topics=tuple(topics))
 
 
-def make_plan(inventory: Survey, wanted: Sequence[str]) -> Plan:
+def make_plan(inventory: BucketInventory, wanted: Sequence[str]) -> RestorePlan:
     """Plan the restore of the *wanted* topics, or of all topics if *wanted* is empty. Raises UsageError for an unknown
     topic, StartRefused for an empty bucket, WrongBucket, RemoteUnavailable, KeyMissing, DiskFull."""
-    found = {topic.name: topic for topic in inventory.look().values()}
+    found = {topic.name: topic for topic in inventory.scan().values()}
     url = inventory.bucket.url
     if not found:
         raise StartRefused(f"{url} contains no topic to restore; check --remote")
     for name in wanted:
         if name not in found:
-            raise Usage(f"{url} has no topic {name!r}{_suggestion(name, found)}")
+            raise UsageError(f"{url} has no topic {name!r}{_suggestion(name, found)}")
     chosen = [found[name] for name in sorted(set(wanted) or found)]
     for topic in chosen:
         if not is_topic(topic.name):
-            raise Usage(f"cannot restore topic {topic.name!r}: it is not a valid Kafka topic name")
+            raise UsageError(f"cannot restore topic {topic.name!r}: it is not a valid Kafka topic name")
     topics = (TopicPlan(topic=source, partitions=tuple(_partitions(inventory, source))) for source in chosen)
     listed = {key.topic_id for key in list_topic_keys(inventory.bucket.store, inventory.bucket.keys)}
     without_file = tuple(source.name for source in chosen if inventory.has_owner and source.topic_id not in listed)
-    return Plan(url, inventory.has_owner, tuple(topics), inventory.unreadable, without_file)
+    return RestorePlan(url, inventory.has_owner, tuple(topics), inventory.unreadable, without_file)
 
 
 def _suggestion(name: str, found: Mapping[str, ArchivedTopic]) -> str:
@@ -150,7 +151,7 @@ def _suggestion(name: str, found: Mapping[str, ArchivedTopic]) -> str:
     return f": did you mean {close[0]}?" if close else ""
 
 
-def _partitions(inventory: Survey, topic: ArchivedTopic) -> Iterator[PartitionPlan]:
+def _partitions(inventory: BucketInventory, topic: ArchivedTopic) -> Iterator[PartitionPlan]:
     for number, view in enumerate(topic.partitions):
         part = PartitionId(topic.topic_id, number)
         rows = inventory.catalog.segments(part, CopyState.COPY_FINISHED)
@@ -163,7 +164,7 @@ def _partitions(inventory: Survey, topic: ArchivedTopic) -> Iterator[PartitionPl
             log_start=view.log_start,
             log_end=view.log_end,
             epochs=view.epochs,
-            pieces=tuple(_prefixes(inventory.bucket, segments)),
+            prefixes=tuple(_prefixes(inventory.bucket, segments)),
             source_end=view.log_end,
             open_from=view.open_from,
             evidence=LossEvidence.of(inventory.heads.get(part), topic.config),
@@ -171,16 +172,16 @@ def _partitions(inventory: Survey, topic: ArchivedTopic) -> Iterator[PartitionPl
         )
 
 
-def _prefixes(bucket: Bucket, segments: Sequence[RemoteSegment]) -> Iterator[Piece]:
+def _prefixes(bucket: Bucket, segments: Sequence[RemoteSegment]) -> Iterator[SegmentPrefix]:
     """Yield non-overlapping prefixes of *segments*. Replicas roll their segments at different offsets, so the bucket
     may have overlapping segments with identical records. The overlap is taken from the later segment."""
     for before, after in pairwise(segments):
         if after.base >= before.next_base:
-            yield whole(before)
+            yield whole_segment(before)
             continue
         try:
-            yield piece_below(bucket, before, after.base)
+            yield prefix_below(bucket, before, after.base)
         except (NotFound, CorruptFile):  # the download will report the error
-            yield Piece(before, after.base, before.size_bytes)
+            yield SegmentPrefix(before, after.base, before.size_bytes)
     if segments:
-        yield whole(segments[-1])
+        yield whole_segment(segments[-1])

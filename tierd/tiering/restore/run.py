@@ -8,7 +8,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tierd.base.disk import Disk, publish
+from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import CorruptFile, DiskFull, StartRefused
 from tierd.base.ids import TopicPartition
 from tierd.remote.errors import NotFound
@@ -16,13 +16,13 @@ from tierd.remote.heads import ALL_OFFSETS, Gap, read_head
 from tierd.remote.open import Bucket
 from tierd.storage import names
 from tierd.storage.checkpoints import encode_checkpoint
-from tierd.storage.identity import topic_id_of
+from tierd.storage.identity import read_topic_id
 from tierd.storage.metadata import encode_clean_shutdown
 from tierd.tiering.restore.completeness import find_missing_offsets
-from tierd.tiering.restore.journal import Journal
-from tierd.tiering.restore.partition import Folder, Restored
-from tierd.tiering.restore.plan import PartitionPlan, Plan
-from tierd.tiering.restore.segment import fetch_segment, is_made
+from tierd.tiering.restore.journal import RestoreJournal
+from tierd.tiering.restore.partition import PartitionDirectory, RestoredPartition
+from tierd.tiering.restore.plan import PartitionPlan, RestorePlan
+from tierd.tiering.restore.segment import fetch_segment, is_restored
 
 log = logging.getLogger(__name__)
 
@@ -32,7 +32,7 @@ _SLACK_BYTES = 64 * 1024 * 1024
 
 
 @dataclass(frozen=True, slots=True)
-class Progress:
+class RestoreProgress:
     segments_done: int
     segments: int
     bytes_done: int
@@ -45,32 +45,32 @@ class Progress:
 class _Step:
     """The download of one segment or, if *base* is None, the end of a partition."""
 
-    folder: Folder
+    folder: PartitionDirectory
     base: int | None
     work: Future[str | None] | None
 
 
 @dataclass(slots=True)
-class Restore:
+class Restorer:
     """Call `run` once. The caller must have created and locked *root*."""
 
     bucket: Bucket
     disk: Disk
     root: Path
-    plan: Plan
-    journal: Journal
+    plan: RestorePlan
+    journal: RestoreJournal
     threads: int
-    report: Callable[[Progress], None]
-    beside: Mapping[TopicPartition, int] = field(default_factory=dict)
+    report: Callable[[RestoreProgress], None]
+    generated_ends: Mapping[TopicPartition, int] = field(default_factory=dict)
     """The log end offsets of the partitions that the caller generated itself."""
-    _todo: list[tuple[Folder, list[int]]] = field(default_factory=list)
+    _todo: list[tuple[PartitionDirectory, list[int]]] = field(default_factory=list)
     _segments: int = 0
     _bytes: int = 0
     _done: int = 0
     _received_bytes: int = 0
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
-    def run(self) -> list[Restored]:
+    def run(self) -> list[RestoredPartition]:
         """Restore every partition of the plan.
 
         Raises StartRefused if the target has a directory of another topic with the same name. Raises KeyMissing,
@@ -85,14 +85,16 @@ class Restore:
         """List the segments that remain to be downloaded, and check the free disk space."""
         needed = 0
         for plan in self.plan.partitions:
-            folder = Folder(self.root, plan, self.journal.new_id(plan.source.topic_id))
+            folder = PartitionDirectory(self.root, plan, self.journal.new_id(plan.source.topic_id))
             is_finished = folder.final.exists()
-            if is_finished and topic_id_of(folder.final) != folder.topic_id:
+            if is_finished and read_topic_id(folder.final) != folder.topic_id:
                 raise StartRefused(
                     f"{folder.final} belongs to another topic with the same name; restore to another directory"
                 )
             missing = [
-                at for at, prefix in enumerate(plan.pieces) if not is_finished and not is_made(folder.path, prefix)
+                at
+                for at, prefix in enumerate(plan.prefixes)
+                if not is_finished and not is_restored(folder.path, prefix)
             ]
             self._todo.append((folder, missing))
             self._segments += len(missing)
@@ -105,7 +107,7 @@ class Restore:
                 "space, or restore fewer topics with --topic"
             )
 
-    def _folders(self) -> Iterator[Folder]:
+    def _folders(self) -> Iterator[PartitionDirectory]:
         """Yield each partition once all its downloads have ended, keeping a few downloads queued ahead."""
         ahead: deque[_Step] = deque()
         with ThreadPoolExecutor(self.threads, "restore") as pool:
@@ -126,10 +128,10 @@ class Restore:
             if not folder.final.exists():
                 self.disk.mkdir(folder.path)
             for at in missing:
-                yield _Step(folder, folder.plan.pieces[at].base, pool.submit(self._fetch, folder, at))
+                yield _Step(folder, folder.plan.prefixes[at].base, pool.submit(self._fetch, folder, at))
             yield _Step(folder, None, None)
 
-    def _wait_for(self, step: _Step) -> Iterable[Folder]:
+    def _wait_for(self, step: _Step) -> Iterable[PartitionDirectory]:
         if step.base is None or step.work is None:
             return [step.folder]
         failed = step.work.result()
@@ -137,7 +139,7 @@ class Restore:
             step.folder.failed[step.base] = failed
         return []
 
-    def _fetch(self, folder: Folder, at: int) -> str | None:
+    def _fetch(self, folder: PartitionDirectory, at: int) -> str | None:
         """Download one segment. Return the error text if it is missing or corrupt."""
         received_bytes = 0
 
@@ -148,11 +150,11 @@ class Restore:
 
         try:
             try:
-                fetch_segment(self.bucket, self.disk, folder.path, folder.plan.pieces, at, count)
+                fetch_segment(self.bucket, self.disk, folder.path, folder.plan.prefixes, at, count)
             except CorruptFile as error:  # it may have been damaged in transit
                 log.warning("downloading a corrupt segment again: %s", error)
                 self._report_progress(folder.plan, -received_bytes)
-                fetch_segment(self.bucket, self.disk, folder.path, folder.plan.pieces, at, count)
+                fetch_segment(self.bucket, self.disk, folder.path, folder.plan.prefixes, at, count)
         except (NotFound, CorruptFile) as error:
             return str(error)
         self._report_progress(folder.plan, 0, done=1)
@@ -162,9 +164,9 @@ class Restore:
         with self._lock:
             self._received_bytes += size_bytes
             self._done += done
-            self.report(Progress(self._done, self._segments, self._received_bytes, self._bytes, str(plan.name)))
+            self.report(RestoreProgress(self._done, self._segments, self._received_bytes, self._bytes, str(plan.name)))
 
-    def _finish(self, folder: Folder) -> Restored:
+    def _finish(self, folder: PartitionDirectory) -> RestoredPartition:
         if not folder.final.exists():
             folder.finish(self.disk)
         missing = list(find_missing_offsets(folder.final, folder.plan))
@@ -180,10 +182,10 @@ class Restore:
             return ()
         return () if stored is None else stored.head.gaps
 
-    def _write_checkpoints(self, restored: list[Restored]) -> None:
+    def _write_checkpoints(self, restored: list[RestoredPartition]) -> None:
         """Write the checkpoints of a clean shutdown, so that a broker starts without log recovery."""
-        ends = {result.plan.name: result.log_end for result in restored} | dict(self.beside)
-        starts: dict[TopicPartition, int] = dict.fromkeys(self.beside, 0) | {
+        ends = {result.plan.name: result.log_end for result in restored} | dict(self.generated_ends)
+        starts: dict[TopicPartition, int] = dict.fromkeys(self.generated_ends, 0) | {
             result.plan.name: result.log_start for result in restored
         }
         for name, offsets in (
@@ -191,7 +193,7 @@ class Restore:
             (names.REPLICATION_CHECKPOINT, ends),
             (names.RECOVERY_POINT_CHECKPOINT, ends),
         ):
-            publish(self.disk, self.root / name, encode_checkpoint(offsets))
+            write_atomically(self.disk, self.root / name, encode_checkpoint(offsets))
         # Without a record of earlier compaction, a new archive of these logs would report its holes as lost records.
         cleaned = {
             result.plan.name: max(warning.stop for warning in result.warnings)
@@ -199,5 +201,5 @@ class Restore:
             if result.warnings and result.plan.evidence.compacted_below != ALL_OFFSETS
         }
         if cleaned:
-            publish(self.disk, self.root / names.CLEANER_CHECKPOINT, encode_checkpoint(cleaned))
-        publish(self.disk, self.root / names.CLEAN_SHUTDOWN, encode_clean_shutdown(_NO_BROKER_EPOCH))
+            write_atomically(self.disk, self.root / names.CLEANER_CHECKPOINT, encode_checkpoint(cleaned))
+        write_atomically(self.disk, self.root / names.CLEAN_SHUTDOWN, encode_clean_shutdown(_NO_BROKER_EPOCH))

@@ -5,29 +5,29 @@ from pathlib import Path
 
 from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile
-from tierd.remote.body import body_of
+from tierd.remote.body import create_chunk_decoder
 from tierd.remote.crc import crc32c
 from tierd.remote.indexes import IndexFiles
 from tierd.remote.manifest import Manifest
 from tierd.remote.open import Bucket
 from tierd.storage.names import TMP, Suffix, log_file, segment_file
-from tierd.tiering.restore.cutoff import cut_off
-from tierd.tiering.restore.pieces import Piece, producers_before
+from tierd.tiering.restore.cutoff import truncate_segment
+from tierd.tiering.restore.pieces import SegmentPrefix, producers_before
 from tierd.tiering.segments import RemoteSegment
 from tierd.tiering.verify.content import check_content
 from tierd.tiering.verify.look import read_manifest
-from tierd.tiering.verify.segment import LogStream, index_files, other_crc, told_of
+from tierd.tiering.verify.segment import LogStream, describe_crc_mismatch, expected_segment, index_files
 from tierd.tiering.verify.verdicts import Verdict
 
 
-def is_made(folder: Path, prefix: Piece) -> bool:
+def is_restored(folder: Path, prefix: SegmentPrefix) -> bool:
     """Return whether an earlier run restored the segment. The `.log` gets its name only when that is complete."""
     path = folder / log_file(prefix.base)
     return path.exists() and path.stat().st_size == prefix.size_bytes
 
 
 def fetch_segment(
-    bucket: Bucket, disk: Disk, folder: Path, prefixes: Sequence[Piece], at: int, report: Callable[[int], None]
+    bucket: Bucket, disk: Disk, folder: Path, prefixes: Sequence[SegmentPrefix], at: int, report: Callable[[int], None]
 ) -> None:
     """Durably create the files of `prefixes[at]` in *folder*. *report* receives the size of each downloaded piece.
 
@@ -40,14 +40,14 @@ def fetch_segment(
         return
     manifest, extras = read_manifest(bucket, segment.stem)
     _check_manifest(segment, manifest)
-    body = body_of(manifest, bucket.ring, segment.manifest_key)
+    body = create_chunk_decoder(manifest, bucket.ring, segment.manifest_key)
     raw = bucket.store.get(segment.indexes_key)
     _check_crc(segment.indexes_key, crc32c(raw), segment.indexes_crc, extras.indexes_crc)
     files = index_files(raw, manifest, body, segment.indexes_key)
     stream = LogStream(bucket, segment.stem, body)
     path = folder / (log_file(segment.base) + TMP)
     findings = check_content(
-        told_of(segment.stem, manifest), _write_through(disk, path, stream.pieces(), report), files
+        expected_segment(segment.stem, manifest), _write_through(disk, path, stream.pieces(), report), files
     )
     for finding in findings:
         if finding.verdict is Verdict.FAILURE:
@@ -56,7 +56,9 @@ def fetch_segment(
     if prefix.is_whole:
         _install_files(disk, folder, prefix, _contents(files))
     else:
-        _install_files(disk, folder, prefix, cut_off(disk, path, prefix, files, producers_before(bucket, prefixes, at)))
+        _install_files(
+            disk, folder, prefix, truncate_segment(disk, path, prefix, files, producers_before(bucket, prefixes, at))
+        )
 
 
 def _check_manifest(segment: RemoteSegment, manifest: Manifest) -> None:
@@ -72,7 +74,7 @@ def _check_crc(key: str, actual: int, *recorded: int | None) -> None:
     """Compare *actual* with the first of the *recorded* checksums that is not None."""
     expected = next((crc for crc in recorded if crc is not None), None)
     if expected is not None and actual != expected:
-        raise CorruptFile(key, 0, other_crc(key, actual, expected))
+        raise CorruptFile(key, 0, describe_crc_mismatch(key, actual, expected))
 
 
 def _write_through(
@@ -102,7 +104,7 @@ def _contents(files: IndexFiles) -> dict[Suffix, bytes]:
     return contents
 
 
-def _install_files(disk: Disk, folder: Path, prefix: Piece, contents: dict[Suffix, bytes]) -> None:
+def _install_files(disk: Disk, folder: Path, prefix: SegmentPrefix, contents: dict[Suffix, bytes]) -> None:
     """Write *contents* and rename all files into place. The `.log` is last; it may be written already."""
     names = {suffix: _name(prefix, suffix) for suffix in (*contents, Suffix.LOG)}
     for suffix, raw in contents.items():
@@ -118,6 +120,6 @@ def _install_files(disk: Disk, folder: Path, prefix: Piece, contents: dict[Suffi
     disk.fsync_dir(folder)
 
 
-def _name(prefix: Piece, suffix: Suffix) -> str:
+def _name(prefix: SegmentPrefix, suffix: Suffix) -> str:
     """A producer snapshot is named after the end offset, and other files after the base offset."""
     return segment_file(prefix.stop if suffix is Suffix.SNAPSHOT else prefix.base, suffix)

@@ -5,8 +5,8 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import partial
 
-from tierd.base.errors import Usage
-from tierd.remote.frozen import Cold, FreezingStore, Thaw, freezing
+from tierd.base.errors import UsageError
+from tierd.remote.frozen import ColdObject, GlacierState, GlacierStore, as_glacier_store
 from tierd.remote.keys import SegmentObject
 from tierd.remote.open import Bucket
 
@@ -27,7 +27,7 @@ _DURATIONS = {
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Thawed:
+class ThawSummary:
     """The restore status of the objects in one storage class."""
 
     storage_class: str
@@ -46,23 +46,25 @@ class Thawed:
         return self.readable == self.objects
 
 
-def thaw(bucket: Bucket, topics: Sequence[str], *, days: int, tier: str, dry: bool) -> list[Thawed]:
+def thaw(bucket: Bucket, topics: Sequence[str], *, days: int, tier: str, dry: bool) -> list[ThawSummary]:
     """Request a restore of the archived objects of *topics*, or of all topics. No object is requested twice. Raises
     UsageError if the store has no archive storage classes, RequestRefused, RemoteUnavailable."""
-    store = freezing(bucket.store)
+    store = as_glacier_store(bucket.store)
     if store is None:
-        raise Usage(f"{bucket.url} is not an S3 bucket, so it has no archived objects to thaw")
-    summaries: dict[str, Thawed] = {}
+        raise UsageError(f"{bucket.url} is not an S3 bucket, so it has no archived objects to thaw")
+    summaries: dict[str, ThawSummary] = {}
     with ThreadPoolExecutor(_THREADS, "thaw") as threads:
-        work: Callable[[Cold], tuple[Cold, Thaw]] = partial(_request_restore, store, days, tier, dry)
+        work: Callable[[ColdObject], tuple[ColdObject, GlacierState]] = partial(
+            _request_restore, store, days, tier, dry
+        )
         for cold, state in threads.map(work, _wanted(bucket, store, topics)):
             takes = _DURATIONS.get((cold.storage_class, tier), "an unknown time, depending on the server")
-            summary = summaries.get(cold.storage_class, Thawed(storage_class=cold.storage_class, takes=takes))
+            summary = summaries.get(cold.storage_class, ThawSummary(storage_class=cold.storage_class, takes=takes))
             summaries[cold.storage_class] = _count(summary, cold, state)
     return [summaries[name] for name in sorted(summaries)]
 
 
-def _wanted(bucket: Bucket, store: FreezingStore, topics: Sequence[str]) -> Iterator[Cold]:
+def _wanted(bucket: Bucket, store: GlacierStore, topics: Sequence[str]) -> Iterator[ColdObject]:
     for cold in store.list_cold(bucket.keys.prefix):
         key = bucket.keys.parse(cold.key)
         topic = key.name.topic if isinstance(key, SegmentObject) else None
@@ -70,21 +72,23 @@ def _wanted(bucket: Bucket, store: FreezingStore, topics: Sequence[str]) -> Iter
             yield cold
 
 
-def _request_restore(store: FreezingStore, days: int, tier: str, dry: bool, cold: Cold) -> tuple[Cold, Thaw]:
+def _request_restore(
+    store: GlacierStore, days: int, tier: str, dry: bool, cold: ColdObject
+) -> tuple[ColdObject, GlacierState]:
     """Request a restore if one is needed, and return the object's previous state."""
     status = store.thawing(cold.key)
-    if status.state is Thaw.FROZEN and not dry:
+    if status.state is GlacierState.FROZEN and not dry:
         is_deep = status.deep_tier or status.storage_class == "DEEP_ARCHIVE"
         store.thaw(cold.key, status.storage_class, days, "Standard" if is_deep and tier == "Expedited" else tier)
     return cold, status.state
 
 
-def _count(summary: Thawed, cold: Cold, state: Thaw) -> Thawed:
+def _count(summary: ThawSummary, cold: ColdObject, state: GlacierState) -> ThawSummary:
     return replace(
         summary,
         objects=summary.objects + 1,
         bytes=summary.bytes + cold.size,
-        readable=summary.readable + (state is Thaw.READABLE),
-        under_way=summary.under_way + (state is Thaw.UNDER_WAY),
-        asked=summary.asked + (state is Thaw.FROZEN),
+        readable=summary.readable + (state is GlacierState.READABLE),
+        under_way=summary.under_way + (state is GlacierState.UNDER_WAY),
+        asked=summary.asked + (state is GlacierState.FROZEN),
     )

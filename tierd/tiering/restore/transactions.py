@@ -45,7 +45,7 @@ class Transaction:
         return self.stop is None or self.stop > offset
 
 
-def settle(cuts: Mapping[Part, int], logs: Mapping[Part, Sequence[Transaction]]) -> dict[Part, int]:
+def find_consistent_cuts(cuts: Mapping[Part, int], logs: Mapping[Part, Sequence[Transaction]]) -> dict[Part, int]:
     """Return the highest offsets at or below *cuts* at which no transaction is open, or complete in only some
     partitions. *logs* lists each transaction of a partition once."""
     result = dict(cuts)

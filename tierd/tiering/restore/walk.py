@@ -14,7 +14,7 @@ from tierd.tiering.restore.transactions import Transaction
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Bound:
+class CutTarget:
     """The requested end of a restored log, before open transactions are considered. At most one field is set."""
 
     until_ms: int | None = None
@@ -22,23 +22,23 @@ class Bound:
     offset: int | None = None
     """End at this offset, or at the start of the batch that contains it."""
 
-    def reached_by(self, header: BatchHeader) -> bool:
+    def is_reached_by(self, header: BatchHeader) -> bool:
         if self.offset is not None:
             return header.next_offset > self.offset
         return self.until_ms is not None and header.max_timestamp_ms >= self.until_ms
 
-    def at(self, header: BatchHeader) -> int:
+    def cut_offset(self, header: BatchHeader) -> int:
         """Return the cut, given the first batch that reaches the target."""
         return header.base_offset if self.offset is None else min(self.offset, header.base_offset)
 
 
 @dataclass(slots=True)
-class Walk:
+class CutScan:
     """Scans one segment for the position of a cut and for the transactions in it."""
 
-    bound: Bound
+    bound: CutTarget
     cut: int | None = None
-    places: dict[int, int] = field(default_factory=dict)
+    positions: dict[int, int] = field(default_factory=dict)
     """The byte position of each offset at which the log may have to end."""
     ended: list[Transaction] = field(default_factory=list)
     """In log order."""
@@ -47,7 +47,7 @@ class Walk:
     has_hidden_timestamps: bool = False
     """Whether a batch header lacked the max timestamp of its records."""
 
-    def run(self, producers: Iterable[ProducerEntry], batches: Batches) -> "Walk":
+    def run(self, producers: Iterable[ProducerEntry], batches: Batches) -> "CutScan":
         """Scan *batches*, starting from the producer state *producers*. Raises whatever *batches* raises."""
         for entry in producers:
             if entry.txn_first_offset is not None:
@@ -60,9 +60,9 @@ class Walk:
                 )
         for position, stored, batch in batches:
             header = self._with_max_timestamp(stored, batch)
-            if self.cut is None and self.bound.reached_by(header):
-                self.cut = self.bound.at(header)
-                self.places[self.cut] = position
+            if self.cut is None and self.bound.is_reached_by(header):
+                self.cut = self.bound.cut_offset(header)
+                self.positions[self.cut] = position
             if header.control:
                 self._end(header, batch)
             elif header.transactional and header.count and header.producer_id not in self.open:
@@ -76,7 +76,7 @@ class Walk:
 
     def _with_max_timestamp(self, header: BatchHeader, batch: bytes | memoryview) -> BatchHeader:
         """Take the timestamp from the records if the header lacks it, or if the header alone would decide the cut."""
-        decides = self.cut is None and self.bound.until_ms is not None and self.bound.reached_by(header)
+        decides = self.cut is None and self.bound.until_ms is not None and self.bound.is_reached_by(header)
         if not header.lacks_max_timestamp and not (decides and header.count and len(batch)):
             return header
         corrected = replace(header, max_timestamp_ms=decode_max_timestamp(header, batch))
@@ -84,7 +84,7 @@ class Walk:
         return corrected
 
     def _begin(self, position: int, header: BatchHeader) -> None:
-        self.places[header.base_offset] = position
+        self.positions[header.base_offset] = position
         self.open[header.producer_id] = Transaction(
             producer_id=header.producer_id,
             epoch=header.producer_epoch,

@@ -26,7 +26,7 @@ from tierd.tiering.verify.verdicts import Finding, Verdict
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Told:
+class ExpectedSegment:
     """What the manifest and object keys record about the segment with offsets [base, next_base)."""
 
     log_key: str
@@ -45,7 +45,7 @@ class Told:
         return Finding(verdict, min(first, self.next_base - 1), max(last, first + 1), reason, self.segment_id)
 
 
-class Pieces:
+class ForwardReader:
     """Adapts a stream of pieces to the positional reads of a SegmentScan, discarding the data that was passed."""
 
     def __init__(self, pieces: Iterator[bytes | bytearray]) -> None:
@@ -102,7 +102,10 @@ class _ScanResult:
 
 
 def check_content(
-    expected: Told, log: Iterator[bytes | bytearray], files: IndexFiles | None, coverage: Coverage | None = None
+    expected: ExpectedSegment,
+    log: Iterator[bytes | bytearray],
+    files: IndexFiles | None,
+    coverage: Coverage | None = None,
 ) -> list[Finding]:
     """Return the problems in a segment's log and index *files*. *files* is None if the caller could not read them.
 
@@ -110,7 +113,7 @@ def check_content(
     """
     findings: list[Finding] = []
     indexes = _Indexes(expected, files, findings)
-    result = _scan_batches(expected, Pieces(log), indexes.offsets, findings, coverage)
+    result = _scan_batches(expected, ForwardReader(log), indexes.offsets, findings, coverage)
     indexes.compare(result)
     if coverage is not None:
         coverage.indexed += indexed_offsets(indexes.offsets, indexes.times)
@@ -130,7 +133,11 @@ def check_content(
 
 
 def _scan_batches(
-    expected: Told, pieces: Pieces, offsets: OffsetEntries | None, findings: list[Finding], coverage: Coverage | None
+    expected: ExpectedSegment,
+    pieces: ForwardReader,
+    offsets: OffsetEntries | None,
+    findings: list[Finding],
+    coverage: Coverage | None,
 ) -> _ScanResult:
     """Scan all batches. After a corrupt one, resume at the next position in the offset index."""
     result = _ScanResult()
@@ -165,14 +172,14 @@ def _next_indexed(offsets: OffsetEntries | None, position: int, size_bytes: int)
     return size_bytes if found is None else found[1]
 
 
-def _offset_at(pieces: Pieces, position: int, expected: Told) -> int:
+def _offset_at(pieces: ForwardReader, position: int, expected: ExpectedSegment) -> int:
     raw = pieces.read(position, 8) if position < expected.size_bytes else b""
     offset = int.from_bytes(raw, "big", signed=True) if len(raw) == 8 else expected.next_base
     return offset if expected.base < offset < expected.next_base else expected.next_base
 
 
 def _check_batch(
-    expected: Told, result: _ScanResult, header: BatchHeader, scan: SegmentScan, findings: list[Finding]
+    expected: ExpectedSegment, result: _ScanResult, header: BatchHeader, scan: SegmentScan, findings: list[Finding]
 ) -> None:
     """Check the batch's leader epoch, and record it if it is a transaction marker."""
     epoch = _epoch_at(expected.epochs, header.base_offset)  # None if the log start offset has moved past this batch
@@ -200,7 +207,7 @@ def _epoch_at(epochs: Sequence[EpochStart], offset: int) -> int | None:
 class _Indexes:
     """The parsed index files. An index that fails to parse is reported and is not compared with the batches."""
 
-    def __init__(self, expected: Told, files: IndexFiles | None, findings: list[Finding]) -> None:
+    def __init__(self, expected: ExpectedSegment, files: IndexFiles | None, findings: list[Finding]) -> None:
         self._expected = expected
         self._findings = findings
         self.offsets: OffsetEntries | None = None
@@ -209,7 +216,7 @@ class _Indexes:
         if files is not None:
             self._parse(expected, files)
 
-    def _parse(self, expected: Told, files: IndexFiles) -> None:
+    def _parse(self, expected: ExpectedSegment, files: IndexFiles) -> None:
         where = expected.indexes_key
         try:
             self.offsets = OffsetEntries.from_bytes(files.offset, expected.base, where, expected.size_bytes)

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from tierd.base.ids import Uuid
-from tierd.base.spans import Span, runs, uncovered
+from tierd.base.spans import Span, merge_spans, uncovered
 from tierd.remote.heads import ALL_OFFSETS, Head
 from tierd.storage.header import BatchHeader
 from tierd.storage.sparse import OffsetEntries, TimeEntries
@@ -45,7 +45,7 @@ class LossEvidence:
             compacted_below = 0
         if head is None:
             return cls(compacted_below=compacted_below)
-        lost = runs([*head.lost, *((gap.start, gap.stop) for gap in head.gaps)])
+        lost = merge_spans([*head.lost, *((gap.start, gap.stop) for gap in head.gaps)])
         return cls(log_start=head.log_start, compacted_below=compacted_below, lost=tuple(lost))
 
 
@@ -83,7 +83,7 @@ def indexed_offsets(offsets: OffsetEntries | None, times: TimeEntries | None) ->
         yield from (offset for time_ms, offset in zip(times.timestamps, times.offsets, strict=True) if time_ms >= 0)
 
 
-def judge_coverage(coverage: Coverage, evidence: LossEvidence, segment_id: Uuid) -> list[Finding]:
+def check_coverage(coverage: Coverage, evidence: LossEvidence, segment_id: Uuid) -> list[Finding]:
     """Report the exact missing offsets of a segment whose batches have all been read."""
     start = max(coverage.base, evidence.log_start)
     holes = _clip(coverage.holes, start, coverage.next_base)
@@ -108,7 +108,7 @@ def judge_coverage(coverage: Coverage, evidence: LossEvidence, segment_id: Uuid)
     return findings
 
 
-def judge_count(
+def check_record_count(
     span: Span, records: int | None, evidence: LossEvidence, segment_id: Uuid, *, index_proves_loss: bool = False
 ) -> list[Finding]:
     """Report missing offsets of the segment over *span* from its recorded number of *records* (None: unknown). The

@@ -12,7 +12,7 @@ from tierd.remote.keys import ObjectKind, SegmentName
 from tierd.remote.manifest import Manifest
 from tierd.remote.pages import HeadEntry
 from tierd.remote.store import ObjectInfo
-from tierd.tiering.choice import Lineage, RunStart, choose
+from tierd.tiering.choice import OverlapCriteria, RunStart, resolve_overlaps
 from tierd.tiering.rows import CatalogSegment
 from tierd.tiering.verify.verdicts import Finding, Verdict
 
@@ -20,7 +20,7 @@ LOST_IN_SOURCE = "these offsets were already missing from the source log when it
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Seen:
+class SegmentToVerify:
     """A segment that is known from the head or a manifest, with its listed objects."""
 
     name: SegmentName
@@ -29,7 +29,7 @@ class Seen:
     objects: Mapping[ObjectKind, ObjectInfo]
     entry: HeadEntry | None = None
     """The head's entry, or None if the head does not list the segment."""
-    read: tuple[Manifest, SegmentExtras] | None = None
+    manifest: tuple[Manifest, SegmentExtras] | None = None
     """The manifest, if it has already been read because the head does not list the segment."""
 
     @property
@@ -50,26 +50,26 @@ class Seen:
         """The number of records that the copier counted; None if it is not recorded."""
         return 0 if self.empty else self.row.records
 
-    def missing(self) -> str | None:
+    def missing_object_reason(self) -> str | None:
         absent = [kind for kind in ObjectKind if kind not in self.objects]
         return None if self.empty or not absent else f"{self.stem}{absent[0]} is missing"
 
 
 @dataclass(frozen=True, slots=True)
-class Unread:
+class CorruptManifest:
     base: int
     reason: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PartitionFacts:
+class PartitionListing:
     part: PartitionId
     topic: str
     head: Head | None = None
     head_problem: str | None = None
     """The error from parsing the head, if any."""
-    segments: tuple[Seen, ...] = ()
-    unread: tuple[Unread, ...] = ()
+    segments: tuple[SegmentToVerify, ...] = ()
+    corrupt_manifests: tuple[CorruptManifest, ...] = ()
     runs: tuple[RunStart, ...] = field(default=())
     """The claimed epochs, with the first offset that each appended to this partition."""
 
@@ -79,8 +79,8 @@ class PartitionFacts:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Judged:
-    counting: tuple[Seen, ...]
+class PartitionCheck:
+    authoritative: tuple[SegmentToVerify, ...]
     """The segments to check: in offset order, without overlap, and not entirely below the log start offset."""
     findings: tuple[Finding, ...]
     gaps: tuple[Gap, ...]
@@ -88,13 +88,15 @@ class Judged:
     copied_to: int | None
 
 
-def judge(listing: PartitionFacts, committed: Span | None = None) -> Judged:
+def check_partition(listing: PartitionListing, committed: Span | None = None) -> PartitionCheck:
     """Select the authoritative segments by the same rule as readers, and check them as a sequence. *committed* is the
     offset range that the owner's catalog listed before the bucket was read."""
     head = listing.head
     by_id = {segment.row.remote.segment_id: segment for segment in listing.segments}
-    lineage = Lineage.of(head, listing.runs, (segment_id for segment_id, segment in by_id.items() if segment.missing()))
-    rows = choose([segment.row for segment in listing.segments], lineage).counting
+    lineage = OverlapCriteria.of(
+        head, listing.runs, (segment_id for segment_id, segment in by_id.items() if segment.missing_object_reason())
+    )
+    rows = resolve_overlaps([segment.row for segment in listing.segments], lineage).authoritative
     start = head.log_start if head else rows[0].remote.base if rows else None
     if head is None and committed is not None:
         start = committed[0] if start is None else min(start, committed[0])
@@ -109,17 +111,21 @@ def judge(listing: PartitionFacts, committed: Span | None = None) -> Judged:
         *_check_epochs(segments),
         *_check_unparsable(listing, segments, start, copied_to),
     )
-    return Judged(counting=segments, findings=findings, gaps=listing.gaps, log_start=start, copied_to=copied_to)
+    return PartitionCheck(
+        authoritative=segments, findings=findings, gaps=listing.gaps, log_start=start, copied_to=copied_to
+    )
 
 
-def _check_objects(segments: Sequence[Seen], start: int) -> Iterator[Finding]:
+def _check_objects(segments: Sequence[SegmentToVerify], start: int) -> Iterator[Finding]:
     for segment in segments:
-        reason = segment.missing()
+        reason = segment.missing_object_reason()
         if reason is not None:
             yield Finding(Verdict.FAILURE, max(segment.base, start), segment.next_base, reason)
 
 
-def _check_gaps(segments: Sequence[Seen], start: int | None, stop: int | None, *, has_head: bool) -> Iterator[Finding]:
+def _check_gaps(
+    segments: Sequence[SegmentToVerify], start: int | None, stop: int | None, *, has_head: bool
+) -> Iterator[Finding]:
     """Report offsets that no segment covers. Only the head records empty ranges. If it does not list the following
     segment yet, the range may still turn out to be empty, so it is only a warning."""
     if start is None or stop is None:
@@ -142,7 +148,7 @@ def _lost_after(head: Head | None, end: int) -> Iterator[Finding]:
             yield Finding(Verdict.FAILURE, max(start, end), stop, LOST_IN_SOURCE)
 
 
-def _check_epochs(segments: Sequence[Seen]) -> Iterator[Finding]:
+def _check_epochs(segments: Sequence[SegmentToVerify]) -> Iterator[Finding]:
     for segment in segments:
         epochs = segment.row.remote.epochs
         wrong = any(b.epoch <= a.epoch or b.start < a.start for a, b in pairwise(epochs))
@@ -162,10 +168,10 @@ def _check_epochs(segments: Sequence[Seen]) -> Iterator[Finding]:
 
 
 def _check_unparsable(
-    listing: PartitionFacts, segments: Sequence[Seen], start: int | None, copied_to: int | None
+    listing: PartitionListing, segments: Sequence[SegmentToVerify], start: int | None, copied_to: int | None
 ) -> Iterator[Finding]:
     """Report a corrupt head and corrupt manifests. The latter are warnings if other segments have their offsets."""
-    for segment in listing.unread:
+    for segment in listing.corrupt_manifests:
         if start is not None and segment.base < start:
             continue
         covered = any(other.base <= segment.base < other.next_base for other in segments)
@@ -178,7 +184,7 @@ def _check_unparsable(
         yield Finding(Verdict.FAILURE, first, last, reason)
 
 
-def seen_twice(first: Judged, second: Judged) -> tuple[Finding, ...]:
+def confirmed_findings(first: PartitionCheck, second: PartitionCheck) -> tuple[Finding, ...]:
     """Return the findings that both checks made. Others come from writes between the GET of the head and the LIST."""
     before = {(finding.reason, finding.start) for finding in first.findings} | {
         (finding.reason, finding.stop) for finding in first.findings

@@ -7,7 +7,7 @@ from tierd.base.spans import Span
 from tierd.tiering.catalog import Catalog
 from tierd.tiering.lifecycle import CopyState
 from tierd.tiering.options import TopicState
-from tierd.tiering.verify.look import Archives, Place
+from tierd.tiering.verify.look import BucketListing, PartitionKey
 
 
 @dataclass(frozen=True, slots=True)
@@ -16,14 +16,14 @@ class LocalState:
 
     unwritten: Sequence[TopicState] = ()
     """Topic changes that have not reached the bucket."""
-    committed: Mapping[Place, Span] = field(default_factory=dict)
+    committed: Mapping[PartitionKey, Span] = field(default_factory=dict)
     """The offsets from the first to the last committed segment that retention has not released."""
 
-    def with_committed_places(self, listing: Archives) -> Archives:
+    def with_committed_partitions(self, listing: BucketListing) -> BucketListing:
         """Add the partitions that have no object left in the bucket."""
         deleted = {topic_id for topic_id, file in listing.files.items() if file.deleted_ms is not None}
-        partitions = {*listing.places, *(key for key in self.committed if key.topic_id not in deleted)}
-        return replace(listing, places=tuple(sorted(partitions)))
+        partitions = {*listing.partitions, *(key for key in self.committed if key.topic_id not in deleted)}
+        return replace(listing, partitions=tuple(sorted(partitions)))
 
 
 def read_local_state(catalog: Catalog, *, is_owner: bool) -> LocalState:
@@ -32,6 +32,6 @@ def read_local_state(catalog: Catalog, *, is_owner: bool) -> LocalState:
     for partition in catalog.partitions() if is_owner else ():
         rows = catalog.segments(partition.part, CopyState.COPY_FINISHED)
         if live := [row.remote for row in rows if row.released_ms is None and row.remote.size_bytes]:
-            key = Place(partition.topic, partition.part.topic_id, partition.part.partition)
+            key = PartitionKey(partition.topic, partition.part.topic_id, partition.part.partition)
             committed[key] = max(live[0].base, partition.log_start or 0), live[-1].next_base
     return LocalState(catalog.topics(dirty=True), committed)

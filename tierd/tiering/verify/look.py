@@ -12,17 +12,17 @@ from tierd.remote.heads import list_heads, read_head
 from tierd.remote.keys import Keys, ObjectKind, SegmentName
 from tierd.remote.manifest import Manifest, parse_manifest
 from tierd.remote.open import Bucket
-from tierd.remote.owner import OwnerClaim, claimed_epochs, read_claim
+from tierd.remote.owner import OwnerClaim, list_claimed_epochs, read_claim
 from tierd.remote.pages import HeadEntry
 from tierd.remote.store import ObjectInfo
 from tierd.remote.topics import TopicFile, list_topic_keys, read_topic
 from tierd.tiering.choice import RunStart
-from tierd.tiering.intake import list_segments, named_row
-from tierd.tiering.verify.facts import PartitionFacts, Seen, Unread
+from tierd.tiering.intake import list_segments, row_from_head
+from tierd.tiering.verify.facts import CorruptManifest, PartitionListing, SegmentToVerify
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class Place:
+class PartitionKey:
     """Identifies a partition. Partitions are verified in the sort order of this class."""
 
     topic: str
@@ -38,11 +38,11 @@ class Place:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Archives:
+class BucketListing:
     """The bucket-level metadata, which is read before any partition is verified."""
 
     archive: Archive | None
-    places: tuple[Place, ...]
+    partitions: tuple[PartitionKey, ...]
     """Sorted. Deleted topics are excluded, because their remaining objects are pending deletion."""
     claims: tuple[OwnerClaim, ...] = ()
     problems: tuple[str, ...] = field(default=())
@@ -53,7 +53,7 @@ class Archives:
     """Topics whose file is among the `problems`."""
 
 
-def survey(bucket: Bucket) -> Archives:
+def list_bucket(bucket: Bucket) -> BucketListing:
     """Raises RemoteUnavailable."""
     store, keys = bucket.store, bucket.keys
     problems: list[str] = []
@@ -63,7 +63,7 @@ def survey(bucket: Bucket) -> Archives:
     except CorruptFile as error:
         problems.append(str(error))
     claims = []
-    for epoch in claimed_epochs(store, keys):
+    for epoch in list_claimed_epochs(store, keys):
         try:
             claim = read_claim(store, keys, epoch)
         except CorruptFile as error:
@@ -82,9 +82,9 @@ def survey(bucket: Bucket) -> Archives:
             files |= {} if file is None else {key.topic_id: file}
     deleted = {topic_id for topic_id, file in files.items() if file.deleted_ms is not None}
     partitions = {partition for partition in _list_partitions(bucket) if partition.topic_id not in deleted}
-    return Archives(
+    return BucketListing(
         archive=archive,
-        places=tuple(sorted(partitions)),
+        partitions=tuple(sorted(partitions)),
         claims=tuple(claims),
         problems=tuple(problems),
         files=files,
@@ -92,19 +92,19 @@ def survey(bucket: Bucket) -> Archives:
     )
 
 
-def _list_partitions(bucket: Bucket) -> Iterator[Place]:
+def _list_partitions(bucket: Bucket) -> Iterator[PartitionKey]:
     store, keys = bucket.store, bucket.keys
     for head in list_heads(store, keys):
-        yield Place(head.topic, head.topic_id, head.partition)
+        yield PartitionKey(head.topic, head.topic_id, head.partition)
     for folder in store.list_folders(keys.prefix):
         topic = keys.parse_topic_folder(folder)
         for inner in store.list_folders(folder) if topic is not None else ():
             number = inner[len(folder) : -1]
             if topic is not None and number.isascii() and number.isdigit():
-                yield Place(*topic, int(number))
+                yield PartitionKey(*topic, int(number))
 
 
-def read_facts(bucket: Bucket, partition_key: Place, claims: Sequence[OwnerClaim]) -> PartitionFacts:
+def list_partition(bucket: Bucket, partition_key: PartitionKey, claims: Sequence[OwnerClaim]) -> PartitionListing:
     """Read a partition's head, its listing, and the manifests that the head lacks. Raises RemoteUnavailable."""
     store, keys = bucket.store, bucket.keys
     head, problem = None, None
@@ -118,36 +118,38 @@ def read_facts(bucket: Bucket, partition_key: Place, claims: Sequence[OwnerClaim
     segments, corrupt = [], []
     for listed in list_segments(store, keys, folder):
         found = _describe_segment(bucket, listed.name, listed.objects, entries.pop(listed.name.segment_id, None))
-        segments += [found] if isinstance(found, Seen) else []
-        corrupt += [found] if isinstance(found, Unread) else []
+        segments += [found] if isinstance(found, SegmentToVerify) else []
+        corrupt += [found] if isinstance(found, CorruptManifest) else []
     segments += [_segment_without_objects(keys, partition_key, entry) for entry in entries.values()]
     runs = [(claim.epoch, claim.first_append(partition_key.part)) for claim in claims]
-    return PartitionFacts(
+    return PartitionListing(
         part=partition_key.part,
         topic=partition_key.topic,
         head=head,
         head_problem=problem,
         segments=tuple(segments),
-        unread=tuple(corrupt),
+        corrupt_manifests=tuple(corrupt),
         runs=tuple(RunStart(epoch, first) for epoch, first in runs if first is not None),
     )
 
 
-def _segment_without_objects(keys: Keys, partition_key: Place, entry: HeadEntry) -> Seen:
+def _segment_without_objects(keys: Keys, partition_key: PartitionKey, entry: HeadEntry) -> SegmentToVerify:
     name = SegmentName(
         partition_key.topic, partition_key.topic_id, partition_key.partition, entry.base, entry.segment_id
     )
-    return Seen(name=name, stem=keys.stem(name), row=named_row(keys, name, entry), objects={}, entry=entry)
+    return SegmentToVerify(
+        name=name, stem=keys.stem(name), row=row_from_head(keys, name, entry), objects={}, entry=entry
+    )
 
 
 def _describe_segment(
     bucket: Bucket, name: SegmentName, objects: Mapping[ObjectKind, ObjectInfo], entry: HeadEntry | None
-) -> Seen | Unread | None:
+) -> SegmentToVerify | CorruptManifest | None:
     """Return None for incomplete objects that the head does not list. They are an upload in progress, or orphans."""
     stem = bucket.keys.stem(name)
     if entry is not None:
-        row = named_row(bucket.keys, name, entry)
-        return Seen(name=name, stem=stem, row=row, objects=objects, entry=entry)
+        row = row_from_head(bucket.keys, name, entry)
+        return SegmentToVerify(name=name, stem=stem, row=row, objects=objects, entry=entry)
     if len(objects) < len(ObjectKind):
         return None
     try:
@@ -155,10 +157,10 @@ def _describe_segment(
     except NotFound:
         return None
     except CorruptFile as error:
-        return Unread(name.base, str(error))
+        return CorruptManifest(name.base, str(error))
     manifest_entry = entry_of_manifest(manifest, extras)
-    row = replace(named_row(bucket.keys, name, manifest_entry), owner_epoch=extras.epoch)
-    return Seen(name=name, stem=stem, row=row, objects=objects, read=(manifest, extras))
+    row = replace(row_from_head(bucket.keys, name, manifest_entry), owner_epoch=extras.epoch)
+    return SegmentToVerify(name=name, stem=stem, row=row, objects=objects, manifest=(manifest, extras))
 
 
 def read_manifest(bucket: Bucket, stem: str) -> tuple[Manifest, SegmentExtras]:

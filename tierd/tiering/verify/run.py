@@ -8,31 +8,31 @@ from dataclasses import dataclass, replace
 from tierd.base.clock import Clock
 from tierd.base.errors import StartRefused
 from tierd.base.ids import Uuid
-from tierd.remote.limits import Urgency, now_urgent
+from tierd.remote.limits import RequestPriority, set_thread_priority
 from tierd.remote.open import Bucket
 from tierd.tiering.verify.coverage import LossEvidence
-from tierd.tiering.verify.facts import Judged, Seen, judge, seen_twice
+from tierd.tiering.verify.facts import PartitionCheck, SegmentToVerify, check_partition, confirmed_findings
 from tierd.tiering.verify.local_state import LocalState
-from tierd.tiering.verify.look import Archives, Place, read_facts, survey
-from tierd.tiering.verify.segment import check_count, check_segment, cost_of
+from tierd.tiering.verify.look import BucketListing, PartitionKey, list_bucket, list_partition
+from tierd.tiering.verify.segment import check_count, check_segment, estimate_cost
 from tierd.tiering.verify.spending import Budget, Cost, CountedStore
-from tierd.tiering.verify.standing import Cursor, PartitionReport, Standing
+from tierd.tiering.verify.standing import Cursor, PartitionReport, VerifyCheckpoint
 from tierd.tiering.verify.topic_files import check_topic_files
-from tierd.tiering.verify.verdicts import Finding, Verdict, in_sample, ranges, worst
+from tierd.tiering.verify.verdicts import Finding, Verdict, is_in_sample, range_verdicts, worst_verdict
 
 _SAVE_INTERVAL_MS = 5_000
 """The interval at which the checkpoint is saved while a partition is verified."""
 
 
-class NothingThere(StartRefused):
+class EmptyBucket(StartRefused):
     """The URL has no archive id and no segment, so it is probably wrong."""
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
+class VerifyReport:
     """The results of a run, including those of the runs that it resumed."""
 
-    standing: Standing
+    checkpoint: VerifyCheckpoint
     problems: tuple[str, ...]
     """The errors of the bucket-level metadata objects that failed to parse."""
     archive_id: str | None
@@ -41,18 +41,18 @@ class Report:
 
     @property
     def complete(self) -> bool:
-        return self.standing.cursor is None
+        return self.checkpoint.cursor is None
 
     @property
     def verdict(self) -> Verdict:
-        verdict = worst(report.verdict for report in self.standing.reports)
+        verdict = worst_verdict(report.verdict for report in self.checkpoint.reports)
         if self.problems:
             return Verdict.FAILURE
-        return worst((verdict, Verdict.WARNING)) if self.warnings else verdict
+        return worst_verdict((verdict, Verdict.WARNING)) if self.warnings else verdict
 
 
 @dataclass(frozen=True, slots=True)
-class Progress:
+class VerifyProgress:
     segments_done: int
     segments: int
     """The number of segments in the partitions listed so far."""
@@ -60,24 +60,24 @@ class Progress:
     detail: str
 
 
-class Verify:
+class Verifier:
     """Verifies a whole bucket. Blocking. Call `run` once."""
 
     def __init__(
         self,
         bucket: Bucket,
         clock: Clock,
-        standing: Standing,
+        standing: VerifyCheckpoint,
         *,
         budget: Budget,
         threads: int,
-        keep: Callable[[Standing], None],
-        report: Callable[[Progress], None],
+        keep: Callable[[VerifyCheckpoint], None],
+        report: Callable[[VerifyProgress], None],
         local: LocalState | None = None,
     ) -> None:
         """*keep* is called to save the checkpoint. The bucket is also compared with *local*."""
         self._local = local or LocalState()
-        self._missing_heads: dict[Place, str] = {}
+        self._missing_heads: dict[PartitionKey, str] = {}
         self._store = CountedStore(bucket.store)
         self._bucket = replace(bucket, store=self._store)
         self._clock = clock
@@ -92,30 +92,30 @@ class Verify:
         self._admitted = 0
         self._done = self._total = 0
 
-    def run(self) -> Report:
+    def run(self) -> VerifyReport:
         """Raises EmptyBucket, RemoteUnavailable. The results so far are saved in the checkpoint even then."""
         self._save(self._checkpoint)  # fail early if the checkpoint cannot be written
-        listing = survey(self._bucket)
-        listing = self._local.with_committed_places(listing)
-        if listing.archive is None and not listing.places and not listing.problems:
-            raise NothingThere(f"{self._bucket.url} contains no tierd archive and no segments; check the URL")
+        listing = list_bucket(self._bucket)
+        listing = self._local.with_committed_partitions(listing)
+        if listing.archive is None and not listing.partitions and not listing.problems:
+            raise EmptyBucket(f"{self._bucket.url} contains no tierd archive and no segments; check the URL")
         try:
-            with ThreadPoolExecutor(self._threads, "verify", now_urgent, (Urgency.LATER,)) as pool:
+            with ThreadPoolExecutor(self._threads, "verify", set_thread_priority, (RequestPriority.LATER,)) as pool:
                 self._verify_partitions(listing, pool)
         finally:
             self._save_checkpoint()
         archive_id = None if listing.archive is None else str(listing.archive.archive_id)
-        return Report(
+        return VerifyReport(
             self._checkpoint,
             listing.problems,
             archive_id,
             (*check_topic_files(self._bucket.keys, listing, self._local.unwritten), *self._missing_heads.values()),
         )
 
-    def _verify_partitions(self, listing: Archives, pool: ThreadPoolExecutor) -> None:
+    def _verify_partitions(self, listing: BucketListing, pool: ThreadPoolExecutor) -> None:
         cursor = self._checkpoint.cursor
-        at = None if cursor is None else Place(cursor.topic, cursor.topic_id, cursor.partition)
-        for partition_key in listing.places:
+        at = None if cursor is None else PartitionKey(cursor.topic, cursor.topic_id, cursor.partition)
+        for partition_key in listing.partitions:
             if at is not None and partition_key < at:
                 continue
             if self._admitted and not self._budget.allows(self._store.cost.plus(Cost(1))):
@@ -126,12 +126,12 @@ class Verify:
         self._ensure_sample(listing, pool)
         self._checkpoint = replace(self._checkpoint, cursor=None)
 
-    def _ensure_sample(self, listing: Archives, pool: ThreadPoolExecutor) -> None:
+    def _ensure_sample(self, listing: BucketListing, pool: ThreadPoolExecutor) -> None:
         """Check one segment if the sample selected none. Successive passes choose different partitions or segments."""
         reports = self._checkpoint.reports
         if self._checkpoint.percent >= 100 or any(report.looked_into for report in reports):
             return
-        places = sorted({_key_of(report) for report in reports if report.segments} & set(listing.places))
+        places = sorted({_key_of(report) for report in reports if report.segments} & set(listing.partitions))
         for number in range(len(places)):
             turn, first = divmod(self._checkpoint.turn, len(places))
             self._verify_partition(listing, places[(first + number) % len(places)], pool, None, forced_turn=turn)
@@ -139,7 +139,7 @@ class Verify:
                 return
 
     def _set_cursor(
-        self, partition_key: Place, offset: int, findings: Sequence[Finding] = (), looked_into: int = 0
+        self, partition_key: PartitionKey, offset: int, findings: Sequence[Finding] = (), looked_into: int = 0
     ) -> None:
         self._checkpoint = replace(
             self._checkpoint,
@@ -155,16 +155,21 @@ class Verify:
 
     def _verify_partition(
         self,
-        listing: Archives,
-        partition_key: Place,
+        listing: BucketListing,
+        partition_key: PartitionKey,
         pool: ThreadPoolExecutor,
         cursor: Cursor | None,
         forced_turn: int | None = None,
     ) -> bool:
         """Verify a partition; return False if the budget ran out. *forced_turn* selects one segment, not a sample."""
-        partition = read_facts(self._bucket, partition_key, listing.claims)
-        check = judge(partition, self._local.committed.get(partition_key))
-        if listing.archive is not None and check.counting and partition.head is None and partition.head_problem is None:
+        partition = list_partition(self._bucket, partition_key, listing.claims)
+        check = check_partition(partition, self._local.committed.get(partition_key))
+        if (
+            listing.archive is not None
+            and check.authoritative
+            and partition.head is None
+            and partition.head_problem is None
+        ):
             key = self._bucket.keys.head(partition_key.topic, partition_key.topic_id, partition_key.partition)
             self._missing_heads[partition_key] = (
                 f"{partition_key}: {key} is missing; a loss at either end of the log may go unnoticed"
@@ -175,7 +180,7 @@ class Verify:
         offset = cursor.offset if cursor else 0
         findings = list(cursor.findings) if cursor else []
         looked_into = cursor.looked_into if cursor else 0
-        todo = [item for item in check.counting if item.base >= offset]
+        todo = [item for item in check.authoritative if item.base >= offset]
         self._total += len(todo)
         self._set_cursor(partition_key, offset, findings, looked_into)
         is_complete = True
@@ -202,9 +207,9 @@ class Verify:
 
     def _build_report(
         self,
-        listing: Archives,
-        partition_key: Place,
-        check: Judged,
+        listing: BucketListing,
+        partition_key: PartitionKey,
+        check: PartitionCheck,
         findings: Sequence[Finding],
         looked_into: int,
         below: int | None,
@@ -212,15 +217,15 @@ class Verify:
         """Build the partition's report. A second listing confirms failures, because a writer may have been active."""
         structure = check.findings
         if any(item.verdict is Verdict.FAILURE for item in (*structure, *findings)):
-            recheck = judge(
-                read_facts(self._bucket, partition_key, listing.claims), self._local.committed.get(partition_key)
+            recheck = check_partition(
+                list_partition(self._bucket, partition_key, listing.claims), self._local.committed.get(partition_key)
             )
-            structure = seen_twice(check, recheck)
-            remaining_ids = {item.name.segment_id for item in recheck.counting}
+            structure = confirmed_findings(check, recheck)
+            remaining_ids = {item.name.segment_id for item in recheck.authoritative}
             findings = [item for item in findings if item.segment_id in remaining_ids]
             check = recheck
         checked_ranges = [
-            (item.base, item.next_base) for item in check.counting if below is None or item.next_base <= below
+            (item.base, item.next_base) for item in check.authoritative if below is None or item.next_base <= below
         ]
         start = check.log_start or 0
         checked_ranges = [(max(first, start), stop) for first, stop in checked_ranges]
@@ -230,25 +235,25 @@ class Verify:
             partition=partition_key.partition,
             log_start=check.log_start,
             copied_to=check.copied_to,
-            segments=len(check.counting),
+            segments=len(check.authoritative),
             looked_into=looked_into,
-            ranges=tuple(ranges(checked_ranges, [*structure, *findings], check.gaps)),
+            ranges=tuple(range_verdicts(checked_ranges, [*structure, *findings], check.gaps)),
         )
 
     def _check_segments(
         self,
         pool: ThreadPoolExecutor,
-        todo: Sequence[Seen],
+        todo: Sequence[SegmentToVerify],
         sample: Set[Uuid],
         evidence: LossEvidence,
         *,
         crc_expected: bool,
-    ) -> Iterator[tuple[Seen, "_SegmentResult | None"]]:
+    ) -> Iterator[tuple[SegmentToVerify, "_SegmentResult | None"]]:
         """Yield results in order, checking a few segments ahead. The first segment over the budget yields None."""
         deep = self._checkpoint.deep
-        ahead: deque[tuple[Seen, Future[list[Finding]] | None]] = deque()
+        ahead: deque[tuple[SegmentToVerify, Future[list[Finding]] | None]] = deque()
 
-        def take() -> tuple[Seen, _SegmentResult]:
+        def take() -> tuple[SegmentToVerify, _SegmentResult]:
             segment, work = ahead.popleft()
             return segment, _SegmentResult(check_count(segment, evidence), 0) if work is None else _SegmentResult(
                 work.result(), 1
@@ -258,7 +263,7 @@ class Verify:
             for segment in todo:
                 if segment.name.segment_id not in sample:
                     ahead.append((segment, None))
-                elif self._admit(cost_of(segment, deep=deep)):
+                elif self._admit(estimate_cost(segment, deep=deep)):
                     work = pool.submit(
                         check_segment, self._bucket, segment, deep=deep, crc_expected=crc_expected, evidence=evidence
                     )
@@ -277,13 +282,19 @@ class Verify:
                 if future is not None:
                     future.cancel()
 
-    def _sample(self, segments: Sequence[Seen], forced_turn: int | None) -> Set[Uuid]:
+    def _sample(self, segments: Sequence[SegmentToVerify], forced_turn: int | None) -> Set[Uuid]:
         """The ids of the segments whose objects are to be checked."""
-        ids = [segment.name.segment_id for segment in segments if not segment.empty and segment.missing() is None]
+        ids = [
+            segment.name.segment_id
+            for segment in segments
+            if not segment.empty and segment.missing_object_reason() is None
+        ]
         if forced_turn is not None:
             return {ids[forced_turn % len(ids)]} if ids else set()
         return {
-            segment_id for segment_id in ids if in_sample(segment_id, self._checkpoint.percent, self._checkpoint.turn)
+            segment_id
+            for segment_id in ids
+            if is_in_sample(segment_id, self._checkpoint.percent, self._checkpoint.turn)
         }
 
     def _admit(self, cost: Cost) -> bool:
@@ -295,9 +306,9 @@ class Verify:
         self._admitted += 1
         return True
 
-    def _record_progress(self, partition_key: Place) -> None:
+    def _record_progress(self, partition_key: PartitionKey) -> None:
         self._done += 1
-        self._report(Progress(self._done, self._total, self._store.cost.bytes, str(partition_key)))
+        self._report(VerifyProgress(self._done, self._total, self._store.cost.bytes, str(partition_key)))
         if self._clock.monotonic_ms() - self._saved_ms >= _SAVE_INTERVAL_MS:
             self._save_checkpoint()
 
@@ -314,5 +325,5 @@ class _SegmentResult:
     checked: int
 
 
-def _key_of(report: PartitionReport) -> Place:
-    return Place(report.topic, report.topic_id, report.partition)
+def _key_of(report: PartitionReport) -> PartitionKey:
+    return PartitionKey(report.topic, report.topic_id, report.partition)

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from tierd.base.errors import CorruptFile
-from tierd.remote.body import Body, body_of
+from tierd.remote.body import ChunkDecoder, create_chunk_decoder
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import KeyMissing, NotFound, ObjectArchived, RequestRefused
 from tierd.remote.extras import SegmentExtras
@@ -14,9 +14,9 @@ from tierd.remote.manifest import Manifest
 from tierd.remote.open import Bucket
 from tierd.remote.ranges import ByteRange
 from tierd.storage.sparse import TimeEntries
-from tierd.tiering.verify.content import Told, check_content
-from tierd.tiering.verify.coverage import Coverage, LossEvidence, judge_count, judge_coverage
-from tierd.tiering.verify.facts import Seen
+from tierd.tiering.verify.content import ExpectedSegment, check_content
+from tierd.tiering.verify.coverage import Coverage, LossEvidence, check_coverage, check_record_count
+from tierd.tiering.verify.facts import SegmentToVerify
 from tierd.tiering.verify.look import read_manifest
 from tierd.tiering.verify.spending import Cost
 from tierd.tiering.verify.verdicts import Finding, Verdict
@@ -27,7 +27,7 @@ _SHALLOW_REQUESTS = 3
 """A shallow check makes one GET for the manifest and one HEAD for each of the other two objects."""
 
 
-def cost_of(segment: Seen, *, deep: bool) -> Cost:
+def estimate_cost(segment: SegmentToVerify, *, deep: bool) -> Cost:
     """Return the requests and bytes that `check_segment` needs for an intact segment."""
     sizes = {kind: info.size for kind, info in segment.objects.items()}
     if not deep:
@@ -38,20 +38,20 @@ def cost_of(segment: Seen, *, deep: bool) -> Cost:
 
 
 def check_segment(
-    bucket: Bucket, segment: Seen, *, deep: bool, crc_expected: bool, evidence: LossEvidence | None = None
+    bucket: Bucket, segment: SegmentToVerify, *, deep: bool, crc_expected: bool, evidence: LossEvidence | None = None
 ) -> list[Finding]:
     """Check a segment whose objects are all listed. *crc_expected* means that tierd wrote it and recorded its CRC-32Cs.
     Missing offsets are reported only with *evidence*. Raises RemoteUnavailable."""
     try:
-        manifest, extras = segment.read or read_manifest(bucket, segment.stem)
+        manifest, extras = segment.manifest or read_manifest(bucket, segment.stem)
     except ObjectArchived as error:
         return [_not_checked(segment, error), *check_count(segment, evidence)]
     except (NotFound, CorruptFile) as error:
         return [_finding(segment, Verdict.FAILURE, str(error))]
-    findings = compare(segment, manifest)
+    findings = compare_with_manifest(segment, manifest)
     if findings:
         return findings  # it is unknown which description the objects should match
-    crcs = told_crcs(segment, extras)
+    crcs = recorded_crcs(segment, extras)
     if crc_expected and None in (crcs.log, crcs.indexes):
         findings.append(_finding(segment, Verdict.WARNING, "the CRC-32C of the uploaded objects is not recorded"))
     if not deep:
@@ -63,29 +63,33 @@ def check_segment(
         found, coverage = _check_bytes(bucket, segment, manifest, crcs)  # it may have been damaged in transit
     if evidence is None or _has_failure(found) or coverage is None:
         return findings + found + check_count(segment, evidence)
-    return findings + found + judge_coverage(coverage, evidence, segment.name.segment_id)
+    return findings + found + check_coverage(coverage, evidence, segment.name.segment_id)
 
 
-def check_count(segment: Seen, evidence: LossEvidence | None, *, index_proves_loss: bool = False) -> list[Finding]:
+def check_count(
+    segment: SegmentToVerify, evidence: LossEvidence | None, *, index_proves_loss: bool = False
+) -> list[Finding]:
     """Report missing offsets from the recorded number of records. This needs no request."""
     if evidence is None:
         return []
     span = (segment.base, segment.next_base)
-    return judge_count(span, segment.records, evidence, segment.name.segment_id, index_proves_loss=index_proves_loss)
+    return check_record_count(
+        span, segment.records, evidence, segment.name.segment_id, index_proves_loss=index_proves_loss
+    )
 
 
-def _lacks_records(segment: Seen) -> bool:
+def _lacks_records(segment: SegmentToVerify) -> bool:
     return segment.records is not None and segment.records < segment.next_base - segment.base
 
 
-def _index_proves_loss(bucket: Bucket, segment: Seen, manifest: Manifest) -> bool:
+def _index_proves_loss(bucket: Bucket, segment: SegmentToVerify, manifest: Manifest) -> bool:
     """Whether the time index ends with a later timestamp than any batch has, as after a truncation of the source. The
     index is the source's file, whereas the copier took the manifest's timestamp from the batches."""
     key, part = segment.stem + ObjectKind.INDEXES, manifest.layout.timestamp
     if not part.length or manifest.largest_timestamp_ms is None:
         return False
     try:
-        transform = body_of(manifest, bucket.ring, segment.stem + ObjectKind.MANIFEST).transform
+        transform = create_chunk_decoder(manifest, bucket.ring, segment.stem + ObjectKind.MANIFEST).transform
         raw = transform.restore_index(bucket.store.get(key, part.start, part.stop), key, part.start)
         last = TimeEntries.from_bytes(raw, manifest.base, key, manifest.next_base).last
     except (KeyMissing, NotFound, RequestRefused, CorruptFile):
@@ -97,11 +101,11 @@ def _has_failure(findings: list[Finding]) -> bool:
     return any(finding.verdict is Verdict.FAILURE for finding in findings)
 
 
-def _not_checked(segment: Seen, error: Exception) -> Finding:
+def _not_checked(segment: SegmentToVerify, error: Exception) -> Finding:
     return _finding(segment, Verdict.WARNING, f"not checked: {error}")
 
 
-def compare(segment: Seen, manifest: Manifest) -> list[Finding]:
+def compare_with_manifest(segment: SegmentToVerify, manifest: Manifest) -> list[Finding]:
     """Compare the object keys, listed sizes and head entry with the manifest."""
     name, remote = segment.name, segment.row.remote
     identity = (manifest.topic_id, manifest.partition, manifest.base, manifest.segment_id)
@@ -138,7 +142,7 @@ class _Crcs:
         return self.log if kind is ObjectKind.LOG else self.indexes
 
 
-def told_crcs(segment: Seen, extras: SegmentExtras) -> _Crcs:
+def recorded_crcs(segment: SegmentToVerify, extras: SegmentExtras) -> _Crcs:
     """Return the CRCs from the head or, failing that, from the manifest's user metadata."""
     entry = segment.entry
     log_crc, indexes_crc = (entry.log_crc, entry.indexes_crc) if entry is not None else (None, None)
@@ -147,7 +151,7 @@ def told_crcs(segment: Seen, extras: SegmentExtras) -> _Crcs:
     )
 
 
-def _check_object_checksums(bucket: Bucket, segment: Seen, crcs: _Crcs) -> list[Finding]:
+def _check_object_checksums(bucket: Bucket, segment: SegmentToVerify, crcs: _Crcs) -> list[Finding]:
     """Compare the checksums from HEAD requests with the recorded ones."""
     found = []
     for kind in (ObjectKind.LOG, ObjectKind.INDEXES):
@@ -159,38 +163,45 @@ def _check_object_checksums(bucket: Bucket, segment: Seen, crcs: _Crcs) -> list[
             continue
         expected = crcs.of(kind)
         if None not in (info.crc32c, expected) and info.crc32c != expected:
-            found.append(_finding(segment, Verdict.FAILURE, other_crc(key, info.crc32c or 0, expected or 0)))
+            found.append(
+                _finding(segment, Verdict.FAILURE, describe_crc_mismatch(key, info.crc32c or 0, expected or 0))
+            )
     return found
 
 
 def _check_bytes(
-    bucket: Bucket, segment: Seen, manifest: Manifest, crcs: _Crcs
+    bucket: Bucket, segment: SegmentToVerify, manifest: Manifest, crcs: _Crcs
 ) -> tuple[list[Finding], Coverage | None]:
     """Check every byte of both objects. The coverage is None if the log could not be read."""
     findings: list[Finding] = []
     coverage = Coverage(manifest.base, manifest.next_base)
     try:
-        body = body_of(manifest, bucket.ring, segment.stem + ObjectKind.MANIFEST)
+        body = create_chunk_decoder(manifest, bucket.ring, segment.stem + ObjectKind.MANIFEST)
         stream = LogStream(bucket, segment.stem, body)
         files = _read_indexes(bucket, segment, manifest, body, crcs, findings)
-        findings += check_content(told_of(segment.stem, manifest), stream.pieces(), files, coverage)
+        findings += check_content(expected_segment(segment.stem, manifest), stream.pieces(), files, coverage)
     except (KeyMissing, ObjectArchived) as error:
         return [_not_checked(segment, error)], None
     except (NotFound, RequestRefused, CorruptFile) as error:
         return [*findings, _finding(segment, Verdict.FAILURE, str(error))], None
     if crcs.log is not None and stream.ended and stream.crc != crcs.log:
-        findings.append(_finding(segment, Verdict.FAILURE, other_crc(stream.key, stream.crc, crcs.log)))
+        findings.append(_finding(segment, Verdict.FAILURE, describe_crc_mismatch(stream.key, stream.crc, crcs.log)))
     return findings, coverage
 
 
 def _read_indexes(
-    bucket: Bucket, segment: Seen, manifest: Manifest, body: Body, crcs: _Crcs, findings: list[Finding]
+    bucket: Bucket,
+    segment: SegmentToVerify,
+    manifest: Manifest,
+    body: ChunkDecoder,
+    crcs: _Crcs,
+    findings: list[Finding],
 ) -> IndexFiles | None:
     key = segment.stem + ObjectKind.INDEXES
     raw = bucket.store.get(key)
     found = crc32c(raw)
     if crcs.indexes is not None and found != crcs.indexes:
-        findings.append(_finding(segment, Verdict.FAILURE, other_crc(key, found, crcs.indexes)))
+        findings.append(_finding(segment, Verdict.FAILURE, describe_crc_mismatch(key, found, crcs.indexes)))
     try:
         return index_files(raw, manifest, body, key)
     except CorruptFile as error:
@@ -198,7 +209,7 @@ def _read_indexes(
         return None
 
 
-def index_files(raw: bytes, manifest: Manifest, body: Body, key: str) -> IndexFiles:
+def index_files(raw: bytes, manifest: Manifest, body: ChunkDecoder, key: str) -> IndexFiles:
     """Split and decode an `.indexes` object into its files. Raises CorruptFile."""
     split_indexes(raw, manifest.layout, key)  # checks the size
     offset, timestamp, snapshot, epochs, *transaction = (
@@ -216,7 +227,7 @@ def index_files(raw: bytes, manifest: Manifest, body: Body, key: str) -> IndexFi
 class LogStream:
     """Streams the decoded contents of a `.log` object, and computes the CRC-32C of its stored bytes."""
 
-    def __init__(self, bucket: Bucket, stem: str, body: Body) -> None:
+    def __init__(self, bucket: Bucket, stem: str, body: ChunkDecoder) -> None:
         self.key = stem + ObjectKind.LOG
         self.crc = 0
         self.ended = False
@@ -243,8 +254,8 @@ class LogStream:
         self.ended = True
 
 
-def told_of(stem: str, manifest: Manifest) -> Told:
-    return Told(
+def expected_segment(stem: str, manifest: Manifest) -> ExpectedSegment:
+    return ExpectedSegment(
         log_key=stem + ObjectKind.LOG,
         indexes_key=stem + ObjectKind.INDEXES,
         segment_id=manifest.segment_id,
@@ -256,9 +267,9 @@ def told_of(stem: str, manifest: Manifest) -> Told:
     )
 
 
-def other_crc(key: str, found: int, expected: int) -> str:
+def describe_crc_mismatch(key: str, found: int, expected: int) -> str:
     return f"{key} has CRC-32C {found:08x}, but {expected:08x} was recorded at upload"
 
 
-def _finding(segment: Seen, verdict: Verdict, reason: str) -> Finding:
+def _finding(segment: SegmentToVerify, verdict: Verdict, reason: str) -> Finding:
     return Finding(verdict, segment.base, segment.next_base, reason, segment.name.segment_id)

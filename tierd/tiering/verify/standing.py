@@ -3,9 +3,9 @@
 from dataclasses import dataclass
 from pathlib import Path
 
-from tierd.base.disk import Disk, publish
-from tierd.remote.documents import Document, Id
-from tierd.tiering.verify.verdicts import Finding, Range, Verdict, worst
+from tierd.base.disk import Disk, write_atomically
+from tierd.remote.documents import DocumentCodec, Id
+from tierd.tiering.verify.verdicts import Finding, RangeVerdict, Verdict, worst_verdict
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -21,11 +21,11 @@ class PartitionReport:
     """The number of authoritative segments."""
     looked_into: int
     """The number of segments that were checked individually. The others were not in the sample."""
-    ranges: tuple[Range, ...]
+    ranges: tuple[RangeVerdict, ...]
 
     @property
     def verdict(self) -> Verdict:
-        return worst(offsets.verdict for offsets in self.ranges)
+        return worst_verdict(offsets.verdict for offsets in self.ranges)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -41,7 +41,7 @@ class Cursor:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Standing:
+class VerifyCheckpoint:
     """The state of one pass over a bucket. *turn* numbers the passes from 0, and each uses a different sample."""
 
     url: str
@@ -55,22 +55,22 @@ class Standing:
     """Where the next run resumes. None if the pass is complete or has not started."""
 
 
-STANDING = Document(Standing)
+CHECKPOINT = DocumentCodec(VerifyCheckpoint)
 
 
-def load(path: Path) -> Standing | None:
+def load_checkpoint(path: Path) -> VerifyCheckpoint | None:
     """Return None if there is no checkpoint. Raises CorruptFile."""
     try:
-        return STANDING.parse(path.read_bytes(), str(path))
+        return CHECKPOINT.parse(path.read_bytes(), str(path))
     except FileNotFoundError:
         return None
 
 
-def keep(disk: Disk, path: Path, checkpoint: Standing) -> None:
-    publish(disk, path, STANDING.encode(checkpoint))
+def save_checkpoint(disk: Disk, path: Path, checkpoint: VerifyCheckpoint) -> None:
+    write_atomically(disk, path, CHECKPOINT.encode(checkpoint))
 
 
-def begin(saved: Standing | None, fresh: Standing, *, anew: bool) -> Standing:
+def starting_checkpoint(saved: VerifyCheckpoint | None, fresh: VerifyCheckpoint, *, anew: bool) -> VerifyCheckpoint:
     """Resume the *saved* pass if it has the same parameters and is unfinished; otherwise start the next one. With
     *anew*, an unfinished pass starts again from the beginning."""
     same = saved is not None and (saved.url, saved.deep, saved.percent) == (fresh.url, fresh.deep, fresh.percent)
@@ -78,7 +78,7 @@ def begin(saved: Standing | None, fresh: Standing, *, anew: bool) -> Standing:
         return fresh
     if saved.cursor is not None and not anew:
         return saved
-    return Standing(
+    return VerifyCheckpoint(
         url=fresh.url,
         deep=fresh.deep,
         percent=fresh.percent,

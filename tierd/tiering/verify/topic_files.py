@@ -10,16 +10,16 @@ from tierd.base.ids import Uuid
 from tierd.remote.keys import Keys
 from tierd.remote.topics import TopicFile
 from tierd.tiering.options import TopicState
-from tierd.tiering.verify.look import Archives
+from tierd.tiering.verify.look import BucketListing
 
 
-def check_topic_files(keys: Keys, listing: Archives, unwritten: Iterable[TopicState] = ()) -> Iterator[str]:
+def check_topic_files(keys: Keys, listing: BucketListing, unwritten: Iterable[TopicState] = ()) -> Iterator[str]:
     """One warning per topic. *unwritten*: the topic changes that a local catalog has not yet written to the bucket."""
     if listing.archive is None:
         return  # Aiven's plugin writes no topic files
     local = {topic.topic_id: topic for topic in unwritten}
     partitions = {(topic.topic, topic.topic_id): 0 for topic in local.values()}
-    partitions |= {(key.topic, key.topic_id): key.partition + 1 for key in listing.places}
+    partitions |= {(key.topic, key.topic_id): key.partition + 1 for key in listing.partitions}
     for (name, topic_id), count in sorted(partitions.items()):
         if topic_id not in listing.unreadable_topics and (problem := _problem(topic_id, count, listing.files, local)):
             yield f"topic {name}: {keys.topic_file(name, topic_id)} {problem}"

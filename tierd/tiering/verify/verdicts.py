@@ -9,7 +9,7 @@ from itertools import pairwise
 from tierd.base.ids import Uuid
 from tierd.remote.documents import Id
 from tierd.remote.heads import Gap
-from tierd.storage.gaps import merged
+from tierd.storage.gaps import merge_gaps
 
 
 class Verdict(StrEnum):
@@ -36,28 +36,30 @@ class Finding:
 
 
 @dataclass(frozen=True, slots=True)
-class Range:
+class RangeVerdict:
     verdict: Verdict
     start: int
     stop: int
     reasons: tuple[str, ...] = ()
 
 
-def worst(verdicts: Iterable[Verdict]) -> Verdict:
+def worst_verdict(verdicts: Iterable[Verdict]) -> Verdict:
     """Return the most severe verdict, or OK if there is none."""
     return max(verdicts, key=_ORDER.index, default=Verdict.OK)
 
 
-def ranges(checked: Iterable[tuple[int, int]], findings: Sequence[Finding], gaps: Sequence[Gap]) -> list[Range]:
+def range_verdicts(
+    checked: Iterable[tuple[int, int]], findings: Sequence[Finding], gaps: Sequence[Gap]
+) -> list[RangeVerdict]:
     """Split the *checked* offsets and those with *findings* into ranges that have the same verdict and reasons.
 
     A failure inside an accepted gap becomes a warning. Offsets that were not checked and have no finding are omitted.
     """
-    known = list(merged((*checked, *((finding.start, finding.stop) for finding in findings))))
+    known = list(merge_gaps((*checked, *((finding.start, finding.stop) for finding in findings))))
     spans = [*known, *((finding.start, finding.stop) for finding in findings), *((gap.start, gap.stop) for gap in gaps)]
     cuts = sorted({at for span in spans for at in span})
     upcoming, active = deque(sorted(findings, key=lambda finding: finding.start)), list[Finding]()
-    result: list[Range] = []
+    result: list[RangeVerdict] = []
     for start, stop in pairwise(cuts):
         while upcoming and upcoming[0].start <= start:
             active.append(upcoming.popleft())
@@ -69,23 +71,23 @@ def ranges(checked: Iterable[tuple[int, int]], findings: Sequence[Finding], gaps
     return result
 
 
-def _judge(start: int, stop: int, findings: Sequence[Finding], gaps: Sequence[Gap]) -> Range:
-    verdict = worst(finding.verdict for finding in findings)
+def _judge(start: int, stop: int, findings: Sequence[Finding], gaps: Sequence[Gap]) -> RangeVerdict:
+    verdict = worst_verdict(finding.verdict for finding in findings)
     accepted = next((gap for gap in gaps if gap.start <= start < gap.stop), None)
     if accepted is not None and verdict is Verdict.FAILURE:
-        return Range(Verdict.WARNING, start, stop, (f"accepted as lost: {accepted.reason}",))
-    return Range(verdict, start, stop, tuple(dict.fromkeys(finding.reason for finding in findings)))
+        return RangeVerdict(Verdict.WARNING, start, stop, (f"accepted as lost: {accepted.reason}",))
+    return RangeVerdict(verdict, start, stop, tuple(dict.fromkeys(finding.reason for finding in findings)))
 
 
-def _add(result: list[Range], new: Range) -> None:
+def _add(result: list[RangeVerdict], new: RangeVerdict) -> None:
     last = result[-1] if result else None
     if last is not None and (last.stop, last.verdict, last.reasons) == (new.start, new.verdict, new.reasons):
-        result[-1] = Range(new.verdict, last.start, new.stop, new.reasons)
+        result[-1] = RangeVerdict(new.verdict, last.start, new.stop, new.reasons)
     else:
         result.append(new)
 
 
-def in_sample(segment_id: Uuid, percent: float, turn: int) -> bool:
+def is_in_sample(segment_id: Uuid, percent: float, turn: int) -> bool:
     """Return whether the segment is in the sample of pass *turn*. 100 / *percent* passes cover all segments."""
     share = round(percent * 100)
     position = int.from_bytes(segment_id.raw[:8], "big") % 10_000

@@ -8,12 +8,12 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 from tierd.base.ids import PartitionId
-from tierd.base.logs import Doubling
-from tierd.tiering.watching.cluster import Cluster, ClusterSilent
-from tierd.tiering.watching.ends import EndsBook, marks_of
-from tierd.tiering.watching.known import Known
-from tierd.tiering.watching.offline import fitting, offline_ends
-from tierd.tiering.watching.values import Ends
+from tierd.base.logs import FailureLogThrottle
+from tierd.tiering.watching.cluster import ClusterClient, ClusterUnavailable
+from tierd.tiering.watching.ends import EndOffsetCache, stat_active_segments
+from tierd.tiering.watching.known import BrokerState
+from tierd.tiering.watching.offline import applicable_ends, ends_from_checkpoints
+from tierd.tiering.watching.values import EndOffsets
 
 log = logging.getLogger(__name__)
 
@@ -21,70 +21,70 @@ Result = TypeVar("Result")
 
 
 @dataclass(slots=True)
-class Asking:
+class ClusterPoller:
     """Updates `broker.topics` and `end_offsets`."""
 
-    known: Known
-    cluster: Cluster
+    broker: BrokerState
+    cluster: ClusterClient
     threads: Executor
     """Separate from the threads that wait for the bucket."""
-    book: EndsBook = field(default_factory=EndsBook)
-    silence: str | None = None
+    end_offsets: EndOffsetCache = field(default_factory=EndOffsetCache)
+    error: str | None = None
     """Why the last poll failed, or None."""
-    _failing: Doubling = field(default_factory=Doubling)
+    _failing: FailureLogThrottle = field(default_factory=FailureLogThrottle)
 
-    async def ask(self, also: Callable[[], set[PartitionId]]) -> None:
+    async def poll(self, also: Callable[[], set[PartitionId]]) -> None:
         """Refresh the metadata, then the end offsets of the replicas being written and of those that *also* returns."""
-        on_disk = {replica.name.topic: replica.kafka_topic_id for replica in self.known.replicas.values()}
+        on_disk = {replica.name.topic: replica.kafka_topic_id for replica in self.broker.replicas.values()}
         # Retention is deleting segments of a topic that is cached as compacted. If the policy has changed, this is the
         # last chance to pin them.
         doubted = {
             local.name.topic
-            for local in self.known.replicas.values()
-            if local.leaving and not self.known.is_wanted(local)
+            for local in self.broker.replicas.values()
+            if local.expired and not self.broker.is_wanted(local)
         }
         # Without a topic id, a new directory is the only sign that a topic was created again with other settings.
-        doubted |= {local.name.topic for local in self.known.replicas.values() if local.is_provisional}
+        doubted |= {local.name.topic for local in self.broker.replicas.values() if local.is_provisional}
         try:
-            self.known.topics = await self.aside(lambda: self.cluster.topics(on_disk, doubted))
-        except ClusterSilent as error:
-            self.silence = f"cannot refresh partition leaders; using the last known ones: {error}"
+            self.broker.topics = await self.run_in_thread(lambda: self.cluster.topics(on_disk, doubted))
+        except ClusterUnavailable as error:
+            self.error = f"cannot refresh partition leaders; using the last known ones: {error}"
             if (times := self._failing.failed("cluster")) is not None:
-                log.warning("%s", self.silence, extra={"times": times})
+                log.warning("%s", self.error, extra={"times": times})
             return
-        self.silence = None
+        self.error = None
         self._failing.well("cluster")
-        replicas = self.known.replicas
-        marks = await self.aside(lambda: marks_of(replicas.values()))
-        ends = await self._ends(self.book.due(marks) | also())
-        self.book.keep(replicas)
-        self.book.answered(marks, ends)
+        replicas = self.broker.replicas
+        marks = await self.run_in_thread(lambda: stat_active_segments(replicas.values()))
+        ends = await self._ends(self.end_offsets.due(marks) | also())
+        self.end_offsets.retain(replicas)
+        self.end_offsets.record_response(marks, ends)
 
-    async def moved(self, parts: Iterable[PartitionId]) -> dict[PartitionId, Ends]:
+    async def poll_changed_ends(self, parts: Iterable[PartitionId]) -> dict[PartitionId, EndOffsets]:
         """Query the end offsets of *parts*, and return those that have advanced."""
-        return self.book.learn(await self._ends(parts))
+        return self.end_offsets.update(await self._ends(parts))
 
-    async def _ends(self, parts: Iterable[PartitionId]) -> dict[PartitionId, Ends]:
-        broker = self.known
+    async def _ends(self, parts: Iterable[PartitionId]) -> dict[PartitionId, EndOffsets]:
+        broker = self.broker
         replicas = [
             replica for replica in map(broker.replicas.get, parts) if replica is not None and broker.is_current(replica)
         ]
 
-        def query() -> dict[PartitionId, Ends]:
-            return fitting(replicas, self.cluster.ends([replica.name for replica in replicas]))
+        def query() -> dict[PartitionId, EndOffsets]:
+            return applicable_ends(replicas, self.cluster.ends([replica.name for replica in replicas]))
 
-        return await self.aside(query)
+        return await self.run_in_thread(query)
 
-    async def read_ends(self, parts: Iterable[PartitionId]) -> None:
+    async def read_local_ends(self, parts: Iterable[PartitionId]) -> None:
         """Read the end offsets from the broker's own files for the partitions that have no reachable leader."""
-        broker = self.known
+        broker = self.broker
         replicas = [
             replica
             for replica in map(broker.replicas.get, parts)
-            if replica and (self.silence or broker.is_leaderless(replica.id))
+            if replica and (self.error or broker.is_leaderless(replica.id))
         ]
         if replicas:
-            self.book.learn(await self.aside(lambda: offline_ends(replicas)))
+            self.end_offsets.update(await self.run_in_thread(lambda: ends_from_checkpoints(replicas)))
 
-    async def aside(self, work: Callable[[], Result]) -> Result:
+    async def run_in_thread(self, work: Callable[[], Result]) -> Result:
         return await asyncio.get_running_loop().run_in_executor(self.threads, work)

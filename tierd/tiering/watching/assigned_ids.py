@@ -14,17 +14,17 @@ from dataclasses import dataclass, field
 
 from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.base.ids import NO_ID, Uuid
-from tierd.base.logs import Doubling
+from tierd.base.logs import FailureLogThrottle
 from tierd.remote.failures import printable
 from tierd.remote.topic_ids import list_topic_ids
-from tierd.storage.identity import topic_id_of
-from tierd.tiering.archive.survey import Survey
+from tierd.storage.identity import read_topic_id
+from tierd.tiering.archive.survey import BucketInventory
 from tierd.tiering.catalog import Catalog
 from tierd.tiering.fingerprints import FingerprintReader
 from tierd.tiering.id_assignment import TopicIdResolution, resolve_topic_id
-from tierd.tiering.state import TierState
-from tierd.tiering.watching.known import Known
-from tierd.tiering.watching.log_dirs import LogDirs
+from tierd.tiering.state import TiererContext
+from tierd.tiering.watching.known import BrokerState
+from tierd.tiering.watching.log_dirs import WatchedLogDirs
 from tierd.tiering.watching.values import Replica
 
 log = logging.getLogger(__name__)
@@ -49,13 +49,13 @@ class _Resolved:
 
 
 @dataclass(slots=True)
-class IdResolver:
+class TopicIdResolver:
     """Event loop thread only. Calls of `resolve` must not overlap."""
 
-    state: TierState
-    known: Known
-    log_dirs: LogDirs
-    survey: Survey
+    state: TiererContext
+    broker: BrokerState
+    log_dirs: WatchedLogDirs
+    inventory: BucketInventory
     errors: dict[str, str] = field(default_factory=dict)
     """By topic, why its id could not be resolved."""
     _etags: dict[str, str] = field(default_factory=dict)
@@ -68,7 +68,7 @@ class IdResolver:
     _absent: set[Uuid] = field(default_factory=set)
     _prune_at_ms: int = 0
     _new_histories: dict[str, str] = field(default_factory=dict)
-    _failing: Doubling = field(default_factory=Doubling)
+    _failing: FailureLogThrottle = field(default_factory=FailureLogThrottle)
 
     def is_confirmed(self, replica: Replica) -> bool:
         """Whether this process has checked the replica's id against the bucket, which it must before writing."""
@@ -86,7 +86,7 @@ class IdResolver:
         """Resolve the topics that need it, and return whether `BrokerState.assigned_ids` changed. Raises DiskFull."""
         if not self.state.held or not await self._refresh_listing():
             return False
-        assigned, topics = self._prune(dict(self.known.assigned_ids)), self._group_replicas()
+        assigned, topics = self._prune(dict(self.broker.assigned_ids)), self._group_replicas()
         self.errors = {topic: error for topic, error in self.errors.items() if topic in topics}
         self._resolved = {topic: resolved for topic, resolved in self._resolved.items() if topic in topics}
         try:
@@ -94,9 +94,9 @@ class IdResolver:
                 await self._resolve_topic(topic, replicas, assigned)
         except RemoteUnavailable as error:  # trying the other topics would wait for one timeout each
             self.errors |= {topic: str(error) for topic in topics if topic not in self._resolved}
-        if assigned == self.known.assigned_ids:
+        if assigned == self.broker.assigned_ids:
             return False
-        self.known.assigned_ids = assigned
+        self.broker.assigned_ids = assigned
         self.state.catalog.put(_CATALOG_KEY, json.dumps({str(key): str(value) for key, value in assigned.items()}))
         return True
 
@@ -118,15 +118,15 @@ class IdResolver:
     def _group_replicas(self) -> dict[str, list[Replica]]:
         """Only in-sync replicas count: any other may be incomplete, or left over from a deleted topic."""
         by_topic: dict[str, list[Replica]] = defaultdict(list)
-        for replica in self.known.replicas.values():
-            if self.known.is_in_sync(replica):
+        for replica in self.broker.replicas.values():
+            if self.broker.is_in_sync(replica):
                 by_topic[replica.name.topic].append(replica)
         return {topic: group for topic, group in by_topic.items() if any(map(self._needs_resolution, group))}
 
     def _prune(self, assigned: dict[Uuid, Uuid]) -> dict[Uuid, Uuid]:
         """Forget directories that were absent twice in a row. A single scan can miss one that is being renamed."""
-        replicas, now_ms = self.known.look.replicas, self.state.clock.monotonic_ms()
-        if now_ms < self._prune_at_ms or replicas.failed or self.log_dirs.left_out:
+        replicas, now_ms = self.broker.last_scan.replicas, self.state.clock.monotonic_ms()
+        if now_ms < self._prune_at_ms or replicas.failed or self.log_dirs.unusable:
             return assigned
         present = {
             local for replica in (*replicas.by_id.values(), *replicas.removed) for local in replica.local_topic_ids
@@ -167,7 +167,7 @@ class IdResolver:
     def _is_metadata_pending(self, topic: str, replicas: Sequence[Replica], newest: Sequence[int | None]) -> bool:
         """Kafka 3 writes `partition.metadata` shortly after creating a directory, and always before the first batch.
         Kafka 2.8 reports topic ids as well but may never write the file, so the wait is limited."""
-        cluster_topic = self.known.topics.get(topic)
+        cluster_topic = self.broker.topics.get(topic)
         if cluster_topic is None or cluster_topic.id == NO_ID or any(base is not None for base in newest):
             return False
         if any(replica.has_topic_id or not replica.is_provisional for replica in replicas):
@@ -179,15 +179,19 @@ class IdResolver:
     def _choose_kafka_id(self, topic: str, replicas: Sequence[Replica]) -> Uuid | None:
         """`import` can see only the id on disk, so the cluster's id counts only if the bucket already uses it."""
         on_disk = next((replica.kafka_topic_id for replica in replicas if replica.has_topic_id), None)
-        cluster_topic = self.known.topics.get(topic)
-        if on_disk is None and cluster_topic and any(part.topic_id == cluster_topic.id for part in self.survey.heads):
+        cluster_topic = self.broker.topics.get(topic)
+        if (
+            on_disk is None
+            and cluster_topic
+            and any(part.topic_id == cluster_topic.id for part in self.inventory.heads)
+        ):
             return cluster_topic.id
         return on_disk
 
     def _query_bucket(self, topic: str, replicas: Sequence[Replica], kafka_id: Uuid | None) -> TopicIdResolution:
         """Blocking. Raises FileNotFoundError if a directory is no longer what the scan found."""
         for replica in replicas:
-            if not replica.is_same_directory() or topic_id_of(replica.directory) != replica.kafka_topic_id:
+            if not replica.is_same_directory() or read_topic_id(replica.directory) != replica.kafka_topic_id:
                 raise FileNotFoundError(replica.directory)
         return resolve_topic_id(
             self.state.bucket,

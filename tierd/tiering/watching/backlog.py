@@ -12,12 +12,12 @@ _MIN_REPORTED_S = 60
 
 
 @dataclass(slots=True)
-class Pace:
+class UploadRate:
     """Measures the upload rate over the last five minutes."""
 
     _samples: deque[tuple[int, int]] = field(default_factory=deque)
 
-    def note(self, now_ms: int, copied_bytes: int) -> None:
+    def record(self, now_ms: int, copied_bytes: int) -> None:
         """*copied_bytes* is the total since startup."""
         self._samples.append((now_ms, copied_bytes))
         while now_ms - self._samples[0][0] > _WINDOW_MS and len(self._samples) > 2:
@@ -32,19 +32,19 @@ class Pace:
         return (last - first) * 1000 / max(1, last_ms - first_ms)
 
 
-class Behind(NamedTuple):
+class PartitionBacklog(NamedTuple):
     topic: str
     copied_bytes: int
     waiting_bytes: Sequence[int]
     """The size of each pending segment, oldest first."""
 
 
-def backlog(partitions: Sequence[Behind], bytes_s: float) -> Iterator[str]:
+def describe_backlog(partitions: Sequence[PartitionBacklog], bytes_s: float) -> Iterator[str]:
     """Yield a status line for each topic whose backlog takes more than a minute. Partitions are uploaded round-robin,
     one segment at a time, so a topic is finished when its longest queue is."""
     rounds = zip_longest(*(partition.waiting_bytes for partition in partitions if partition.waiting_bytes), fillvalue=0)
     until_bytes = list(accumulate(map(sum, rounds), initial=0))
-    topics: defaultdict[str, list[Behind]] = defaultdict(list)
+    topics: defaultdict[str, list[PartitionBacklog]] = defaultdict(list)
     for partition in partitions:
         topics[partition.topic].append(partition)
     for topic, backlogs in sorted(topics.items()):
@@ -54,7 +54,7 @@ def backlog(partitions: Sequence[Behind], bytes_s: float) -> Iterator[str]:
             yield f"{topic}: {_progress(backlogs)}; {end}"
 
 
-def _progress(partitions: Sequence[Behind]) -> str:
+def _progress(partitions: Sequence[PartitionBacklog]) -> str:
     copied_bytes = sum(partition.copied_bytes for partition in partitions)
     waiting = [size for partition in partitions for size in partition.waiting_bytes]
     percent = 100 * copied_bytes // max(1, copied_bytes + sum(waiting))

@@ -7,13 +7,13 @@ from tierd.base.ids import Uuid
 from tierd.remote import owner
 from tierd.remote.archive_id import Archive, check_archive, create_archive, read_archive
 from tierd.remote.open import Bucket
-from tierd.tiering.catalog import ARCHIVE, Catalog
+from tierd.tiering.catalog import ARCHIVE_ID, Catalog
 
 
-def enter(bucket: Bucket, catalog: Catalog, cluster_id: str, now_ms: int) -> None:
+def join_archive(bucket: Bucket, catalog: Catalog, cluster_id: str, now_ms: int) -> None:
     """Initialize the archive in the bucket, or verify that it belongs to this cluster. Raises StartRefused if it
     belongs to another cluster or to a tierd in own mode, and RemoteUnavailable."""
-    found, known = read_archive(bucket.store, bucket.keys), catalog.get(ARCHIVE)
+    found, known = read_archive(bucket.store, bucket.keys), catalog.get(ARCHIVE_ID)
     check_archive(found, None if known is None else Uuid.parse(known), bucket.url)
     if found is None:
         new = Archive(archive_id=Uuid(os.urandom(16)), created_ms=now_ms, kafka_cluster=cluster_id)
@@ -24,12 +24,12 @@ def enter(bucket: Bucket, catalog: Catalog, cluster_id: str, now_ms: int) -> Non
             f"{cluster_id}; check --remote, and use a separate prefix for each cluster"
         )
     require_unclaimed(bucket)
-    catalog.put(ARCHIVE, str(found.archive_id))
+    catalog.put(ARCHIVE_ID, str(found.archive_id))
 
 
 def require_unclaimed(bucket: Bucket) -> None:
     """Raise StartRefused if a tierd in own mode has claimed the bucket. Also raises RemoteUnavailable."""
-    claim = owner.newest_claim(bucket.store, bucket.keys)
+    claim = owner.read_newest_claim(bucket.store, bucket.keys)
     if claim is not None and claim.topics:
         raise StartRefused(
             f"{bucket.url} is claimed by a tierd in own mode ({claim.describe()}); use a separate prefix for watch mode"

@@ -29,6 +29,6 @@ def get_last_record(extent: SegmentExtent) -> tuple[int, int] | None:
     return None if last is None or last.is_legacy or extent.damage else (last.last_offset, last.leader_epoch)
 
 
-def last_record(directory: Path, segment: SegmentView) -> tuple[int, int] | None:
+def read_last_record(directory: Path, segment: SegmentView) -> tuple[int, int] | None:
     """See `get_last_record`. Raises OSError."""
     return get_last_record(measure_segment(SegmentFiles(directory, segment.base)))

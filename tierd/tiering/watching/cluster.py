@@ -14,21 +14,21 @@ from confluent_kafka import Uuid as KafkaUuid
 from confluent_kafka.admin import AdminClient, ConfigResource, ListOffsetsResultInfo, OffsetSpec, TopicMetadata
 
 from tierd.base.clock import Clock
-from tierd.base.errors import TierdError, Usage
+from tierd.base.errors import TierdError, UsageError
 from tierd.base.ids import NO_ID, TopicPartition, Uuid
 from tierd.remote.failures import Failure, Operation
-from tierd.tiering.watching.values import ClusterTopic, Ends, Placement
+from tierd.tiering.watching.values import ClusterTopic, EndOffsets, Placement
 
 TIMEOUT_S: Final = 10.0
 """The timeout of one request."""
-DETAILS_MS: Final = 5 * 60_000
+TOPIC_DETAILS_TTL_MS: Final = 5 * 60_000
 """How long topic ids and settings are cached. Refreshing them costs about half a millisecond per topic."""
 _PIN_MS: Final = 5_000
 """On a busy machine, pinning a segment that is rolled and deleted at once can take this long."""
 _DEFAULT_PROPERTIES: Final = {"client.id": "tierd", "log_level": "0"}
 
 
-class ClusterSilent(TierdError): ...
+class ClusterUnavailable(TierdError): ...
 
 
 class _Details(NamedTuple):
@@ -38,7 +38,7 @@ class _Details(NamedTuple):
     delete_delay_ms: int
 
 
-class Cluster:
+class ClusterClient:
     """All calls block, so run them in threads. `ends` may be called concurrently."""
 
     def __init__(self, properties: Mapping[str, str], clock: Clock, timeout_s: float = TIMEOUT_S) -> None:
@@ -56,7 +56,7 @@ class Cluster:
         try:
             self._client = AdminClient(settings)
         except KafkaException as error:
-            raise Usage(f"watch.client: {_text(error)}") from error
+            raise UsageError(f"watch.client: {_text(error)}") from error
 
     def _on_error(self, error: KafkaError) -> None:
         if error.code() != KafkaError._ALL_BROKERS_DOWN:
@@ -89,9 +89,9 @@ class Cluster:
         except KafkaException as error:
             raise self._explain(error) from error
 
-    def _explain(self, error: KafkaException) -> ClusterSilent:
+    def _explain(self, error: KafkaException) -> ClusterUnavailable:
         self._client.poll(0)  # delivers connection errors to `_on_error`
-        return ClusterSilent(
+        return ClusterUnavailable(
             f"no response from the Kafka cluster at {self._bootstrap_servers}: {self._last_error or _text(error)}"
         )
 
@@ -99,7 +99,7 @@ class Cluster:
         cached = self._details.get(name)
         if cached is None or (cached.id != NO_ID and on_disk not in (None, cached.id)):
             return True
-        return self._clock.monotonic_ms() - cached.fetched_ms >= DETAILS_MS
+        return self._clock.monotonic_ms() - cached.fetched_ms >= TOPIC_DETAILS_TTL_MS
 
     def _fetch_details(self, names: Sequence[str]) -> list[str]:
         """Refresh the ids and settings of the topics, and return those for which authorization failed."""
@@ -134,7 +134,7 @@ class Cluster:
             topics = _describe_topics(at_risk)
             yield f"{topics}: Kafka may delete a segment before it is pinned; raise file.delete.delay.ms"
 
-    def ends(self, partitions: Collection[TopicPartition]) -> dict[TopicPartition, Ends]:
+    def ends(self, partitions: Collection[TopicPartition]) -> dict[TopicPartition, EndOffsets]:
         """Query the end offsets with two requests per leader. Partitions without a responding leader are omitted."""
         stable = self._list_offsets(partitions, IsolationLevel.READ_COMMITTED)
         if len(stable) < len(partitions) and self._refresh_leaders():
@@ -143,7 +143,7 @@ class Cluster:
         # queried second, so that it is not below the last stable offset
         readable = self._list_offsets(stable, IsolationLevel.READ_UNCOMMITTED)
         return {
-            name: Ends(high_watermark=end.offset, last_stable=stable[name].offset, leader_epoch=end.leader_epoch)
+            name: EndOffsets(high_watermark=end.offset, last_stable=stable[name].offset, leader_epoch=end.leader_epoch)
             for name, end in readable.items()
             if end.leader_epoch is not None and end.leader_epoch == stable[name].leader_epoch
         }

@@ -13,19 +13,19 @@ from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile
 from tierd.remote.open import Bucket
 from tierd.storage import names
-from tierd.storage.aborted import AbortedEntries
+from tierd.storage.aborted import AbortedTransactions
 from tierd.storage.names import LEADER_EPOCH_CHECKPOINT
 from tierd.storage.scan import read_header
 from tierd.storage.txnindex import encode_txn_index
 from tierd.storage.view import SegmentView
-from tierd.tiering.restore.pieces import piece_below, whole
+from tierd.tiering.restore.pieces import prefix_below, whole_segment
 from tierd.tiering.restore.segment import fetch_segment
 from tierd.tiering.segments import RemoteSegment
 from tierd.tiering.snapshots import snapshot_at
 from tierd.tiering.watching.pin_files import copy_bytes
 
 
-def cut_out(disk: Disk, source: Path, folder: Path, segment: SegmentView, start: int, stop: int) -> SegmentView:
+def extract_range(disk: Disk, source: Path, folder: Path, segment: SegmentView, start: int, stop: int) -> SegmentView:
     """Write offsets [start, stop) of *segment*, whose files are in *source*, as a new segment in *folder*. The copier
     builds the offset and time indexes. Raises CorruptFile if a batch spans *start* or *stop*, OSError."""
     _recreate(folder)
@@ -49,7 +49,7 @@ def cut_out(disk: Disk, source: Path, folder: Path, segment: SegmentView, start:
     )
 
 
-def shorten(disk: Disk, folder: Path, segment: SegmentView, stop: int) -> None:
+def truncate_pinned_segment(disk: Disk, folder: Path, segment: SegmentView, stop: int) -> None:
     """Durably replace *segment* in *folder* with its part before offset *stop*.
 
     Files are replaced, never modified, because they may be linked to Kafka's. The log is replaced last, so the
@@ -57,7 +57,7 @@ def shorten(disk: Disk, folder: Path, segment: SegmentView, stop: int) -> None:
     """
     scratch = folder.with_name(f"{folder.name}{names.TMP}")
     try:
-        cut_out(disk, folder, scratch, segment, segment.base, stop)
+        extract_range(disk, folder, scratch, segment, segment.base, stop)
         disk.set_mtime(scratch / names.log_file(segment.base), segment.append_ms)
         files = (names.index_file, names.time_index_file, names.txn_index_file, names.log_file)
         for name in (names.snapshot_file(stop), *(file(segment.base) for file in files)):
@@ -71,7 +71,7 @@ def shorten(disk: Disk, folder: Path, segment: SegmentView, stop: int) -> None:
         shutil.rmtree(scratch, ignore_errors=True)
 
 
-def fetch_good_part(
+def download_valid_prefix(
     bucket: Bucket,
     disk: Disk,
     source: Path,
@@ -86,8 +86,8 @@ def fetch_good_part(
     KeyMissing, RemoteUnavailable, DiskFull, OSError.
     """
     _recreate(folder)
-    prefix = piece_below(bucket, diverged, stop)
-    prefixes = [prefix] if before is None else [whole(before), prefix]
+    prefix = prefix_below(bucket, diverged, stop)
+    prefixes = [prefix] if before is None else [whole_segment(before), prefix]
     fetch_segment(bucket, disk, folder, prefixes, len(prefixes) - 1, lambda _: None)
     _copy_epochs(source, folder)
     return SegmentView(
@@ -127,7 +127,7 @@ def _write_txn_index(source: Path, folder: Path, segment: SegmentView, start: in
     path = source / names.txn_index_file(segment.base)
     if not path.exists():
         return
-    entries = AbortedEntries.from_bytes(path.read_bytes(), segment.base, str(path), segment.next_base)
+    entries = AbortedTransactions.from_bytes(path.read_bytes(), segment.base, str(path), segment.next_base)
     in_range = [entry for entry in entries.since(start) if entry.marker_offset < stop]
     if in_range:  # Kafka writes no empty transaction index
         (folder / names.txn_index_file(start)).write_bytes(encode_txn_index(in_range))

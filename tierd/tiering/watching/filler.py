@@ -22,14 +22,14 @@ from tierd.remote.heads import Gap, Head, read_head, update_head
 from tierd.remote.pages import HeadEntry
 from tierd.storage.view import SegmentView
 from tierd.tiering.catalog import Catalog
-from tierd.tiering.copier import Copier, CopierParts, Ownership
-from tierd.tiering.intake import entry_of
-from tierd.tiering.state import TierState
-from tierd.tiering.watching.closed import last_record
-from tierd.tiering.watching.cuts import cut_out
-from tierd.tiering.watching.holes import is_dead, lacking, reaching_back, with_entries, with_gaps
-from tierd.tiering.watching.values import Ends, Stock
-from tierd.tiering.watching.views import view_of
+from tierd.tiering.copier import SegmentUploader, UploadResources, WriterIdentity
+from tierd.tiering.intake import to_head_entry
+from tierd.tiering.state import TiererContext
+from tierd.tiering.watching.closed import read_last_record
+from tierd.tiering.watching.cuts import extract_range
+from tierd.tiering.watching.holes import is_divergent, missing_ranges, with_entries, with_gaps, with_lower_log_start
+from tierd.tiering.watching.values import EndOffsets, PinnedSegments
+from tierd.tiering.watching.views import build_view
 
 log = logging.getLogger(__name__)
 
@@ -38,11 +38,11 @@ _MAX_BATCH_SEGMENTS, _MAX_BATCH_BYTES = 64, 256 * MIB
 
 
 @dataclass(frozen=True, slots=True)
-class Filler:
+class GapFiller:
     """Fills the gaps of one partition. Blocking. After a TierdError or OSError, a repeated call resumes."""
 
-    state: TierState
-    parts: CopierParts
+    state: TiererContext
+    parts: UploadResources
     disk: Disk
     folder: Path
     """Scratch directory for partial segments."""
@@ -51,12 +51,12 @@ class Filler:
     name: TopicPartition
     part: PartitionId
 
-    def fill(self, pinned: Stock, *, beyond_end: bool) -> None:
+    def fill(self, pinned: PinnedSegments, *, beyond_end: bool) -> None:
         """Upload the `missing_ranges` of *pinned*, all of whose segments must be stable."""
         bucket, part = self.state.bucket, self.part
         stored = read_head(bucket.store, bucket.keys, self.name.topic, part.topic_id, part.partition)
         head = self._first_head(pinned.closed[0].base) if stored is None else stored.head
-        while missing := lacking(head, pinned.spans, beyond_end=beyond_end):
+        while missing := missing_ranges(head, pinned.spans, beyond_end=beyond_end):
             head = self._fill_batch(head, pinned, missing[0])
         shutil.rmtree(self.folder, ignore_errors=True)
 
@@ -64,9 +64,9 @@ class Filler:
         """Record in the head why the *dropped* offsets are missing, to the extent that they still are."""
         self._update_head(head, lambda current: with_gaps(current, dropped))
 
-    def _fill_batch(self, head: Head, pinned: Stock, span: Span) -> Head:
+    def _fill_batch(self, head: Head, pinned: PinnedSegments, span: Span) -> Head:
         if span[0] < head.log_start:  # lower the log start offset first, or the uploads would be deleted
-            return self._update_head(head, lambda current: reaching_back(current, span[0]))
+            return self._update_head(head, lambda current: with_lower_log_start(current, span[0]))
         entries: list[HeadEntry] = []
         for piece in self._trimmed_segments(pinned, span):
             entries.append(self._copy(piece, head))
@@ -80,7 +80,7 @@ class Filler:
             head, lambda current: with_entries(current, entries if current.epoch == head.epoch else ())
         )
 
-    def _trimmed_segments(self, pinned: Stock, span: Span) -> Iterator[Stock]:
+    def _trimmed_segments(self, pinned: PinnedSegments, span: Span) -> Iterator[PinnedSegments]:
         """Yield the segments that cover *span*, trimmed to fit. Each is valid until the next one is requested."""
         start, end = span
         for segment in pinned.closed:
@@ -88,30 +88,32 @@ class Filler:
             if not segment.base <= start < stop:
                 continue
             if (start, stop) == (segment.base, segment.next_base):
-                yield Stock(pinned.directory, (segment,))
+                yield PinnedSegments(pinned.directory, (segment,))
             else:
-                yield Stock(self.folder, (cut_out(self.disk, pinned.directory, self.folder, segment, start, stop),))
+                yield PinnedSegments(
+                    self.folder, (extract_range(self.disk, pinned.directory, self.folder, segment, start, stop),)
+                )
             start = stop
 
-    def _copy(self, piece: Stock, head: Head) -> HeadEntry:
+    def _copy(self, piece: PinnedSegments, head: Head) -> HeadEntry:
         """Upload without a catalog row. The leader loads committed segments and sweeps incomplete ones."""
         state, (segment,) = self.state, piece.closed
         self._require_not_divergent(piece.directory, segment, head)
-        ends = Ends(high_watermark=segment.next_base, last_stable=segment.next_base, leader_epoch=head.epoch)
+        ends = EndOffsets(high_watermark=segment.next_base, last_stable=segment.next_base, leader_epoch=head.epoch)
         settings = state.options.topics.resolve(self.name.topic, adopted=True)
         with closing(Catalog.open(Path(":memory:"))) as scratch:
-            copier = Copier(
+            copier = SegmentUploader(
                 replace(self.parts, catalog=scratch),
-                Ownership(epoch=head.epoch, incarnation=None),
-                view_of(self.name, self.part, piece, ends, settings, head.log_start),
+                WriterIdentity(epoch=head.epoch, incarnation=None),
+                build_view(self.name, self.part, piece, ends, settings, head.log_start),
                 segment,
                 stopping=lambda: state.stopping or not state.held or state.paused is not None,
             )
-            return entry_of(copier.run())
+            return to_head_entry(copier.run())
 
     def _require_not_divergent(self, directory: Path, segment: SegmentView, head: Head) -> None:
-        last = last_record(directory, segment)
-        if last is not None and is_dead(head.lineage, *last):
+        last = read_last_record(directory, segment)
+        if last is not None and is_divergent(head.lineage, *last):
             raise TierdError(f"segment {segment.base} has records that an unclean leader election discarded")
 
     def _first_head(self, start: int) -> Head:

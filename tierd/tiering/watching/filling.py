@@ -15,13 +15,13 @@ from functools import partial
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.remote.failures import Operation
-from tierd.tiering.archive.survey import Survey
-from tierd.tiering.state import TierState
-from tierd.tiering.watching.filler import Filler
-from tierd.tiering.watching.given_up import GivenUp
-from tierd.tiering.watching.holes import lacking, unrecorded
-from tierd.tiering.watching.known import Known
-from tierd.tiering.watching.pins import Pins
+from tierd.tiering.archive.survey import BucketInventory
+from tierd.tiering.state import TiererContext
+from tierd.tiering.watching.filler import GapFiller
+from tierd.tiering.watching.given_up import DroppedPins
+from tierd.tiering.watching.holes import missing_ranges, unrecorded_gaps
+from tierd.tiering.watching.known import BrokerState
+from tierd.tiering.watching.pins import PinStore
 
 log = logging.getLogger(__name__)
 
@@ -42,24 +42,24 @@ _GapKey = tuple[PartitionId, int, _Delay]
 
 
 @dataclass(slots=True)
-class Filling:
+class GapFillScheduler:
     """Finds the gaps that this instance can fill or explain, and retries after failures. Event loop only."""
 
-    state: TierState
-    known: Known
-    pins: Pins
-    given_up: GivenUp
-    survey: Survey
-    filler: Callable[[TopicPartition, PartitionId], Filler]
-    between: Callable[[float, float], float] = random.uniform
+    state: TiererContext
+    broker: BrokerState
+    pins: PinStore
+    dropped: DroppedPins
+    inventory: BucketInventory
+    filler: Callable[[TopicPartition, PartitionId], GapFiller]
+    random_between: Callable[[float, float], float] = random.uniform
     _due_ms: dict[_GapKey, float] = field(default_factory=dict)
     _lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
-    async def look(self) -> None:
+    async def run_once(self) -> None:
         remote, found = self.state.options.remote, self._to_fill() | self._to_record()
         now_ms, exchange_ms = self.state.clock.monotonic_ms(), remote.head_interval_ms + remote.refresh_interval_ms
         self._due_ms = {
-            gap_key: self._due_ms.get(gap_key, now_ms + exchange_ms * self.between(*gap_key[2].value))
+            gap_key: self._due_ms.get(gap_key, now_ms + exchange_ms * self.random_between(*gap_key[2].value))
             for gap_key in found
         }
         self.state.failures.retain(Operation.UPLOAD, found)
@@ -77,11 +77,11 @@ class Filling:
 
     def _record_failure(self, gap_key: _GapKey, error: Exception) -> None:
         part = gap_key[0]
-        name, head = self.pins.names.get(part), self.survey.heads.get(part)
+        name, head = self.pins.names.get(part), self.inventory.heads.get(part)
         topic = name.topic if name is not None else head.topic if head is not None else None
         self.state.failures.failed(Operation.UPLOAD, error, gap_key, topic=topic, partition=part.partition)
 
-    async def now(self) -> None:
+    async def fill_now(self) -> None:
         """Fill all gaps without the delay, for `tierd copy --wait`. Raises TierdError, OSError."""
         for work in self._to_fill().values() if self.state.held else ():
             if not self._may_copy:
@@ -103,14 +103,14 @@ class Filling:
     def _to_fill(self) -> dict[_GapKey, Callable[[], None]]:
         found: dict[_GapKey, Callable[[], None]] = {}
         for part, name in self.pins.names.items():
-            pinned, head = self.pins.stock(part), self.survey.heads.get(part)
-            if pinned is None or not self.known.wants(name.topic):
+            pinned, head = self.pins.segments(part), self.inventory.heads.get(part)
+            if pinned is None or not self.broker.wants(name.topic):
                 continue
-            pinned, is_leaderless = pinned.stable, self.known.is_leaderless(part)
+            pinned, is_leaderless = pinned.stable, self.broker.is_leaderless(part)
             if head is None:
                 missing = pinned.spans if is_leaderless else []
             else:
-                missing = lacking(head, pinned.spans, beyond_end=is_leaderless)
+                missing = missing_ranges(head, pinned.spans, beyond_end=is_leaderless)
             if missing:
                 found[part, missing[0][0], _Delay.TO_FILL] = partial(
                     self.filler(name, part).fill, pinned, beyond_end=is_leaderless
@@ -119,11 +119,11 @@ class Filling:
 
     def _to_record(self) -> dict[_GapKey, Callable[[], None]]:
         found: dict[_GapKey, Callable[[], None]] = {}
-        for part, head in self.survey.heads.items() if self.given_up else ():
-            gaps = self.given_up.of(part)
-            if missing := unrecorded(head, gaps):
+        for part, head in self.inventory.heads.items() if self.dropped else ():
+            gaps = self.dropped.of(part)
+            if missing := unrecorded_gaps(head, gaps):
                 filler = self.filler(TopicPartition(head.topic, head.partition), part)
                 found[part, missing[0].start, _Delay.TO_RECORD] = partial(filler.record, head, gaps)
             elif gaps and max(dropped.stop for dropped in gaps) <= (head.copied_to or 0):
-                self.given_up.forget(part)
+                self.dropped.forget(part)
         return found

@@ -4,31 +4,40 @@ from collections.abc import Callable, Iterator
 
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.remote.heads import Gap, Head
-from tierd.tiering.archive.survey import Survey
-from tierd.tiering.copying import Copying
-from tierd.tiering.gaps import GapRow, Gaps, Missing, accepted_row, chosen, holes, open_row, still_open
-from tierd.tiering.publish import Publisher
-from tierd.tiering.state import TierState
-from tierd.tiering.watching.filler import Filler
+from tierd.tiering.archive.survey import BucketInventory
+from tierd.tiering.copying import UploadScheduler
+from tierd.tiering.gaps import (
+    GapManager,
+    GapRow,
+    MissingRange,
+    accepted_row,
+    find_holes,
+    open_row,
+    select_ranges,
+    subtract_accepted,
+)
+from tierd.tiering.publish import MetadataPublisher
+from tierd.tiering.state import TiererContext
+from tierd.tiering.watching.filler import GapFiller
 
 
-class FleetGaps(Gaps):
+class ClusterGaps(GapManager):
     """For partitions that are not led here, uses the heads from the last bucket scan. Event loop only."""
 
     def __init__(
         self,
-        state: TierState,
-        copying: Copying,
-        publisher: Publisher,
-        survey: Survey,
-        filler: Callable[[TopicPartition, PartitionId], Filler],
+        state: TiererContext,
+        copying: UploadScheduler,
+        publisher: MetadataPublisher,
+        survey: BucketInventory,
+        filler: Callable[[TopicPartition, PartitionId], GapFiller],
     ) -> None:
         super().__init__(state, copying, publisher)
         self._inventory = survey
         self._filler = filler
 
-    async def known(self) -> tuple[GapRow, ...]:
-        rows = list(await super().known())
+    async def list_gaps(self) -> tuple[GapRow, ...]:
+        rows = list(await super().list_gaps())
         for _, head in self._unled_heads():
             rows += [accepted_row(head.topic, head.partition, gap) for gap in head.gaps]
             rows += [open_row(head.topic, head.partition, span) for span in _open_gaps(head)]
@@ -37,7 +46,7 @@ class FleetGaps(Gaps):
     async def accept(
         self, topic: str, partition: int, start: int | None, stop: int | None, *, who: str, why: str, dry: bool
     ) -> tuple[GapRow, ...]:
-        name, now_ms = TopicPartition(topic, partition), self._state.clock.now_ms()
+        name, now_ms = TopicPartition(topic, partition), self._context.clock.now_ms()
         found = [
             (part, head)
             for part, head in self._unled_heads()
@@ -46,16 +55,16 @@ class FleetGaps(Gaps):
         if not found:
             return await super().accept(topic, partition, start, stop, who=who, why=why, dry=dry)
         part, head = found[0]  # topics that shared a name are handled one per call
-        missing = chosen(_open_gaps(head), start, stop, str(name))
+        missing = select_ranges(_open_gaps(head), start, stop, str(name))
         gaps = [Gap(start=span.start, stop=span.stop, reason=why, who=who, accepted_ms=now_ms) for span in missing]
         if not dry:
-            await self._state.blocking(lambda: self._filler(name, part).record(head, gaps))
+            await self._context.blocking(lambda: self._filler(name, part).record(head, gaps))
         return tuple(accepted_row(topic, partition, gap) for gap in gaps)
 
     def _unled_heads(self) -> Iterator[tuple[PartitionId, Head]]:
-        return ((part, head) for part, head in self._inventory.heads.items() if not self._state.ownership.owns(part))
+        return ((part, head) for part, head in self._inventory.heads.items() if not self._context.ownership.owns(part))
 
 
-def _open_gaps(head: Head) -> list[Missing]:
+def _open_gaps(head: Head) -> list[MissingRange]:
     present = [(entry.base, entry.next_base) for entry in head.entries]
-    return still_open(holes(present, head.log_start, head.copied_to or 0), head.gaps)
+    return subtract_accepted(find_holes(present, head.log_start, head.copied_to or 0), head.gaps)

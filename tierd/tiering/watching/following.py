@@ -13,15 +13,15 @@ from functools import partial
 from tierd.base.errors import DiskFull
 from tierd.base.ids import PartitionId
 from tierd.storage.view import FollowedPartition
-from tierd.tiering.watching.asking import Asking
-from tierd.tiering.watching.assigned_ids import IdResolver
-from tierd.tiering.watching.filling import Filling
-from tierd.tiering.watching.keeping import Keeping
-from tierd.tiering.watching.known import Known
-from tierd.tiering.watching.leading import Leading
-from tierd.tiering.watching.telling import Telling, followed
+from tierd.tiering.watching.asking import ClusterPoller
+from tierd.tiering.watching.assigned_ids import TopicIdResolver
+from tierd.tiering.watching.filling import GapFillScheduler
+from tierd.tiering.watching.keeping import PinManager
+from tierd.tiering.watching.known import BrokerState
+from tierd.tiering.watching.leading import LeadershipManager
+from tierd.tiering.watching.telling import PartitionUpdates, describe_replica
 from tierd.tiering.watching.unarchived import UnarchivedPartitions
-from tierd.tiering.watching.values import Ends
+from tierd.tiering.watching.values import EndOffsets
 
 log = logging.getLogger(__name__)
 
@@ -32,94 +32,100 @@ Step = Callable[[], Awaitable[object]]
 
 
 @dataclass(slots=True)
-class Following:
+class WatchPipeline:
     """Runs the stages. An expected error does not end a stage; the next round retries."""
 
-    known: Known
-    keeping: Keeping
-    asking: Asking
-    leading: Leading
-    filling: Filling
-    ids: IdResolver
+    broker: BrokerState
+    pin_manager: PinManager
+    poller: ClusterPoller
+    leadership: LeadershipManager
+    gap_filler: GapFillScheduler
+    ids: TopicIdResolver
     unarchived: UnarchivedPartitions
-    telling: Telling = field(default_factory=Telling)
+    updates: PartitionUpdates = field(default_factory=PartitionUpdates)
     """Changes to send to the broker process."""
-    asked: asyncio.Event = field(default_factory=asyncio.Event)
+    polled: asyncio.Event = field(default_factory=asyncio.Event)
     """Wakes the stages that need the bucket."""
     _polling: asyncio.Lock = field(default_factory=asyncio.Lock)
     _resolving: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     async def run(self, pause: Step, after_lead: Step) -> None:
         """Run until cancelled, awaiting *pause* between disk scans. Unexpected errors are propagated."""
-        pinned, asked, led = asyncio.Event(), self.asked, asyncio.Event()
-        await self.keep()
+        pinned, asked, led = asyncio.Event(), self.polled, asyncio.Event()
+        await self.update_pins()
         pinned.set()
         async with asyncio.TaskGroup() as stages:
-            stages.create_task(_run_stage(pause, [self.keep], pinned))
-            stages.create_task(_run_stage(partial(_wait_and_clear, pinned), [self.ask], asked))
+            stages.create_task(_run_stage(pause, [self.update_pins], pinned))
+            stages.create_task(_run_stage(partial(_wait_and_clear, pinned), [self.poll_cluster], asked))
             stages.create_task(
-                _run_stage(partial(_wait_and_clear, asked), [self.resolve_ids, self.leading.lead, after_lead], led)
+                _run_stage(
+                    partial(_wait_and_clear, asked), [self.resolve_ids, self.leadership.acquire_led, after_lead], led
+                )
             )
-            stages.create_task(_run_stage(partial(_wait_and_clear, led), [self.filling.look]))
+            stages.create_task(_run_stage(partial(_wait_and_clear, led), [self.gap_filler.run_once]))
 
-    async def look(self) -> None:
+    async def run_once(self) -> None:
         """Run the stages up to leadership once, in order, so that the copier sees every segment closed so far."""
-        await self.keep()
-        await self.ask()
+        await self.update_pins()
+        await self.poll_cluster()
         await self.resolve_ids()
-        await self.leading.lead()
+        await self.leadership.acquire_led()
 
     async def catch_up(self) -> None:
         """Like `run_once`, but wait briefly for partitions in a transient state, then report those that remain."""
         for attempt in range(_CATCH_UP_ATTEMPTS):
             await asyncio.sleep(_CATCH_UP_PAUSE_S if attempt else 0)
-            await self.look()
-            if self.asking.silence or not self.unarchived.has_unreported():
+            await self.run_once()
+            if self.poller.error or not self.unarchived.has_unreported():
                 break
         self.unarchived.end_grace_periods()
 
     async def resolve_ids(self) -> None:
         async with self._resolving:
             if await self.ids.resolve():
-                await self.keep()
-                await self.ask()
+                await self.update_pins()
+                await self.poll_cluster()
 
-    async def keep(self) -> None:
-        await self.asking.aside(partial(self.keeping.look, dict(self.asking.book.known)))
+    async def update_pins(self) -> None:
+        await self.poller.run_in_thread(partial(self.pin_manager.run_once, dict(self.poller.end_offsets.by_partition)))
 
-    async def ask(self) -> None:
+    async def poll_cluster(self) -> None:
         async with self._polling:
-            await self.asking.ask(lambda: self.leading.to_ask() | self.keeping.pins.unsure_ends.keys())
+            await self.poller.poll(
+                lambda: self.leadership.partitions_to_poll() | self.pin_manager.pins.unconfirmed_ends.keys()
+            )
             # Without a head, only the cluster can tell whether the topic should be archived.
-            await self.asking.read_ends(self.keeping.pins.unsure_ends.keys() & self.leading.survey.heads.keys())
-            self.leading.resign()
-            if self.keeping.ripe(self.asking.book.known):
-                await self.keep()
-            self.telling.tell(self._followed())
+            await self.poller.read_local_ends(
+                self.pin_manager.pins.unconfirmed_ends.keys() & self.leadership.survey.heads.keys()
+            )
+            self.leadership.release_lost()
+            if self.pin_manager.needing_update(self.poller.end_offsets.by_partition):
+                await self.update_pins()
+            self.updates.replace_all(self._followed())
             self.unarchived.refresh()
 
-    async def tail(self, parts: Iterable[PartitionId]) -> dict[PartitionId, Ends]:
+    async def tail(self, parts: Iterable[PartitionId]) -> dict[PartitionId, EndOffsets]:
         """Return the end offsets of *parts* that have advanced. The caller sends them to the broker process."""
-        moved = await self.asking.moved(parts)
-        self.telling.moved(moved)
+        moved = await self.poller.poll_changed_ends(parts)
+        self.updates.update_ends(moved)
         return moved
 
     def _followed(self) -> Iterator[FollowedPartition]:
         """Yield the replicas that can be served. For one that is out of sync, the bucket has more data."""
-        for part, replica in self.known.replicas.items():
-            ends = self.asking.book.known.get(part)
-            if ends is not None and self.known.is_current(replica):
-                partitions = len(self.known.topics[replica.name.topic].partitions)
-                yield followed(replica, self.keeping.pins.stock(part), ends, partitions)
+        for part, replica in self.broker.replicas.items():
+            ends = self.poller.end_offsets.by_partition.get(part)
+            if ends is not None and self.broker.is_current(replica):
+                partitions = len(self.broker.topics[replica.name.topic].partitions)
+                yield describe_replica(replica, self.pin_manager.pins.segments(part), ends, partitions)
 
-    def hindrances(self) -> list[str]:
+    def health_problems(self) -> list[str]:
         """Problems that degrade health, apart from unarchived partitions."""
-        return [*filter(None, [self.asking.silence]), *self.keeping.hindrances()]
+        return [*filter(None, [self.poller.error]), *self.pin_manager.health_problems()]
 
     def notes(self) -> list[str]:
         """Return the `health_problems` and other status lines for the operator."""
-        sources = (self.asking.cluster, self.keeping, self.filling, self.ids)
-        return [*self.hindrances(), *(note for source in sources for note in source.notes())]
+        sources = (self.poller.cluster, self.pin_manager, self.gap_filler, self.ids)
+        return [*self.health_problems(), *(note for source in sources for note in source.notes())]
 
 
 async def _wait_and_clear(woken: asyncio.Event) -> None:

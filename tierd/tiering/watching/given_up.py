@@ -10,7 +10,7 @@ from tierd.tiering.dropped import DroppedOffsets
 _DROPPED_KEY = "given_up"
 
 
-class GivenUp:
+class DroppedPins:
     """Offsets whose pins were dropped for lack of space, kept until the bucket has them or records the loss.
     Thread-safe. Changes are durable on return, and may raise DiskFull."""
 
@@ -27,12 +27,12 @@ class GivenUp:
 
     def add(self, part: PartitionId, gap: Gap) -> None:
         with self._lock:
-            self._save(self._offsets.with_one(part, gap))
+            self._save(self._offsets.json_with(part, gap))
 
     def forget(self, part: PartitionId) -> None:
         with self._lock:
-            self._save(self._offsets.without(part))
+            self._save(self._offsets.json_without(part))
 
     def _save(self, text: str) -> None:
         self._catalog.put(_DROPPED_KEY, text)
-        self._offsets.now(text)
+        self._offsets.load(text)

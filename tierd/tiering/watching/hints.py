@@ -15,7 +15,7 @@ from watchdog.observers import Observer
 
 log = logging.getLogger(__name__)
 
-GATHER_S = 1.0
+DEBOUNCE_S = 1.0
 """The delay after the first event. With many partitions, rolls are continuous, and each scan covers all of them."""
 
 _LIMIT_HINTS = {
@@ -24,10 +24,10 @@ _LIMIT_HINTS = {
 }
 
 
-class Hints(FileSystemEventHandler):
+class InotifyTrigger(FileSystemEventHandler):
     """Call `start` once, and `wait` between scans."""
 
-    def __init__(self, log_dirs: Iterable[Path], *, gather_s: float = GATHER_S) -> None:
+    def __init__(self, log_dirs: Iterable[Path], *, gather_s: float = DEBOUNCE_S) -> None:
         self._gather_s = gather_s
         self._loop = asyncio.get_running_loop()
         self._created = asyncio.Event()

@@ -8,13 +8,13 @@ from typing import Protocol
 from tierd.base.disk import Disk
 from tierd.base.errors import DiskFull
 from tierd.storage import names
-from tierd.storage.folders import make_folder
+from tierd.storage.folders import make_directory
 from tierd.storage.names import Suffix
 
 _PROBE_NAME = "link-try"
 
 
-class Holder(Protocol):
+class PinHolder(Protocol):
     def hold(self, source: Path, target: Path) -> None:
         """Make the content of *source* available as *target*, replacing it, even after *source* is deleted. Raises
         FileNotFoundError if *source* does not exist, DiskFull, OSError."""
@@ -23,7 +23,7 @@ class Holder(Protocol):
         """Raises OSError."""
 
 
-class Links:
+class HardLinkHolder:
     """Hard links, which survive restarts and power failures."""
 
     def __init__(self, disk: Disk) -> None:
@@ -44,7 +44,7 @@ class Links:
         self._disk.unlink(target)
 
 
-class Descriptors:
+class DescriptorHolder:
     """Open descriptors, for systems that do not allow hard links. They are lost when the process exits. Only a `.log`
     file needs a descriptor. The small files of a segment are copied."""
 
@@ -98,11 +98,11 @@ def _temporary_path(disk: Disk, target: Path) -> Path:
     return temporary
 
 
-def why_no_links(disk: Disk, log_dir: Path, pin_dir: Path) -> str | None:
+def check_hard_links(disk: Disk, log_dir: Path, pin_dir: Path) -> str | None:
     """Try a link from *log_dir* into *pin_dir*. Return None, or the cause of failure and a remedy. Raises DiskFull."""
     source, target = log_dir / names.META_PROPERTIES, pin_dir / _PROBE_NAME
     try:
-        make_folder(disk, pin_dir)
+        make_directory(disk, pin_dir)
         if os.path.lexists(target):
             disk.unlink(target)  # left by an interrupted startup
         disk.link_new(source, target)

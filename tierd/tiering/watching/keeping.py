@@ -15,15 +15,15 @@ from tierd.base.ids import PartitionId, TopicPartition
 from tierd.base.spans import Span
 from tierd.remote.failures import Failure, Operation
 from tierd.remote.heads import Gap, Head
-from tierd.tiering.state import TierState
-from tierd.tiering.watching.given_up import GivenUp
-from tierd.tiering.watching.holes import outdated_from
-from tierd.tiering.watching.known import Known
-from tierd.tiering.watching.log_dirs import LogDirs
+from tierd.tiering.state import TiererContext
+from tierd.tiering.watching.given_up import DroppedPins
+from tierd.tiering.watching.holes import divergence_start
+from tierd.tiering.watching.known import BrokerState
+from tierd.tiering.watching.log_dirs import WatchedLogDirs
 from tierd.tiering.watching.offline import read_epochs
-from tierd.tiering.watching.pins import OnlyHere, Pins, oldest
-from tierd.tiering.watching.scan import partition_of, scan
-from tierd.tiering.watching.values import Ends, Replica
+from tierd.tiering.watching.pins import PinStore, SoleCopy, oldest
+from tierd.tiering.watching.scan import partition_of, scan_log_dirs
+from tierd.tiering.watching.values import EndOffsets, Replica
 
 log = logging.getLogger(__name__)
 
@@ -36,20 +36,20 @@ _DROP_REASON = "dropped for lack of disk space: Kafka deleted the records before
 
 
 @dataclass(slots=True)
-class Keeping:
+class PinManager:
     """`run_once` blocks and may run in any thread. The next run retries whatever failed."""
 
-    state: TierState
-    known: Known
-    log_dirs: LogDirs
-    given_up: GivenUp
+    state: TiererContext
+    broker: BrokerState
+    log_dirs: WatchedLogDirs
+    dropped: DroppedPins
     max_bytes: int | None
     """The limit for pins of segments that Kafka has deleted. Beyond it, the oldest are dropped."""
-    settled: Callable[[PartitionId], tuple[Head | None, Sequence[Span]]]
+    durable_ranges: Callable[[PartitionId], tuple[Head | None, Sequence[Span]]]
     """See `BucketInventory.durable_ranges`."""
     is_vouched_for: Callable[[str], bool]
     """Whether `watch.pin.vouched` names a topic."""
-    _sole_copies: list[OnlyHere] = field(default_factory=list)
+    _sole_copies: list[SoleCopy] = field(default_factory=list)
     _due: set[PartitionId] = field(default_factory=set)
     """Replicas that may have closed segments without a pin."""
     _skipped: frozenset[PartitionId] = frozenset()
@@ -64,25 +64,25 @@ class Keeping:
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
     @property
-    def pins(self) -> Pins:
+    def pins(self) -> PinStore:
         return self.log_dirs.pins
 
-    def look(self, ends: Mapping[PartitionId, Ends]) -> None:
+    def run_once(self, ends: Mapping[PartitionId, EndOffsets]) -> None:
         """Scan, pin and unpin. *ends* must have been obtained before this call; segments below them become stable."""
         with self._lock:
-            broker, failures = self.known, _Failures()
-            if self.log_dirs.renew():
+            broker, failures = self.broker, _Failures()
+            if self.log_dirs.refresh():
                 self._full_check_at_ms = 0
-            now_ms, pin_dirs = self.state.clock.now_ms(), self.pins.places
-            broker.look = scan(
-                broker.look, pin_dirs, wanted=broker.wants, now_ms=now_ms, assigned_ids=broker.assigned_ids
+            now_ms, pin_dirs = self.state.clock.now_ms(), self.pins.pin_dirs
+            broker.last_scan = scan_log_dirs(
+                broker.last_scan, pin_dirs, wanted=broker.wants, now_ms=now_ms, assigned_ids=broker.assigned_ids
             )
             self._transfer_pins(failures)
-            for replica in broker.look.replicas.gone:
-                self.pins.left_behind(replica.id)
+            for replica in broker.last_scan.replicas.gone:
+                self.pins.mark_log_removed(replica.id)
                 self._epochs.pop(replica.id, None)
-            self._rescued.intersection_update(broker.look.replicas.removed)
-            for replica in set(broker.look.replicas.removed) - self._rescued:
+            self._rescued.intersection_update(broker.last_scan.replicas.removed)
+            for replica in set(broker.last_scan.replicas.removed) - self._rescued:
                 with self._recording_errors(_CANNOT_PIN, failures, replica.name):
                     self._rescue(replica, ends.get(replica.id))
             for part in self._to_pin(ends):
@@ -101,7 +101,7 @@ class Keeping:
 
     def _transfer_pins(self, failures: _Failures) -> None:
         """Move pins from a provisional id, or from Kafka's id, to the id under which the replica is archived."""
-        replicas, pinned = self.known.look.replicas, set(self.pins.parts)
+        replicas, pinned = self.broker.last_scan.replicas, set(self.pins.parts)
         for replica in (*replicas.by_id.values(), *replicas.removed) if pinned else ():
             former = {PartitionId(topic_id, replica.id.partition) for topic_id in replica.local_topic_ids}
             for old in (former - {replica.id}) & pinned:
@@ -110,82 +110,84 @@ class Keeping:
                     self._due.add(replica.id)
                     pinned.remove(old)
 
-    def ripe(self, ends: Mapping[PartitionId, Ends]) -> set[PartitionId]:
+    def needing_update(self, ends: Mapping[PartitionId, EndOffsets]) -> set[PartitionId]:
         """Return the partitions for which a run with *ends* has work. These have pins that can become stable or that an
         election may have invalidated, or are no longer compacted."""
-        skipped = filter(None, map(self.known.replicas.get, self._skipped))
-        wanted = {replica.id for replica in skipped if self.known.is_wanted(replica)}
+        skipped = filter(None, map(self.broker.replicas.get, self._skipped))
+        wanted = {replica.id for replica in skipped if self.broker.is_wanted(replica)}
         elected = {part for part in ends.keys() & self.pins.parts if not self.is_checked(part, ends[part])}
-        stable = {part for part, end in self.pins.unsure_ends.items() if part in ends and end <= ends[part].last_stable}
+        stable = {
+            part for part, end in self.pins.unconfirmed_ends.items() if part in ends and end <= ends[part].last_stable
+        }
         return wanted | elected | stable
 
-    def is_checked(self, part: PartitionId, ends: Ends) -> bool:
+    def is_checked(self, part: PartitionId, ends: EndOffsets) -> bool:
         """Return whether the partition's pins have been compared with the replica in this leader epoch."""
-        return self.pins.stock(part) is None or self._epochs.get(part) == ends.leader_epoch
+        return self.pins.segments(part) is None or self._epochs.get(part) == ends.leader_epoch
 
-    def _to_pin(self, ends: Mapping[PartitionId, Ends]) -> list[PartitionId]:
-        replicas, before, now_ms = self.known.replicas, self._skipped, self.state.clock.monotonic_ms()
-        self._due |= {replica.id for replica in self.known.look.replicas.changed} | self.ripe(ends)
+    def _to_pin(self, ends: Mapping[PartitionId, EndOffsets]) -> list[PartitionId]:
+        replicas, before, now_ms = self.broker.replicas, self._skipped, self.state.clock.monotonic_ms()
+        self._due |= {replica.id for replica in self.broker.last_scan.replicas.changed} | self.needing_update(ends)
         if now_ms >= self._full_check_at_ms:
             self._due |= replicas.keys()
             self._full_check_at_ms = now_ms + _FULL_CHECK_INTERVAL_MS
         self._due &= replicas.keys()
         self._skipped = frozenset(
-            part for part in self._due | (self._skipped & replicas.keys()) if not self.known.is_wanted(replicas[part])
+            part for part in self._due | (self._skipped & replicas.keys()) if not self.broker.is_wanted(replicas[part])
         )
         self._due |= (before - self._skipped) & replicas.keys()
         return list(self._due)
 
-    def _pin(self, part: PartitionId, ends: Ends | None) -> None:
+    def _pin(self, part: PartitionId, ends: EndOffsets | None) -> None:
         if part not in self._skipped:
             stable_to = 0 if ends is None else ends.last_stable
-            self.pins.pin(self.known.replicas[part], self._matching_durable_ranges(part), stable_to)
+            self.pins.pin(self.broker.replicas[part], self._matching_durable_ranges(part), stable_to)
         if ends is not None:
             self._epochs[part] = ends.leader_epoch
         self._due.discard(part)
 
-    def _rescue(self, replica: Replica, ends: Ends | None) -> None:
+    def _rescue(self, replica: Replica, ends: EndOffsets | None) -> None:
         """Pin the segments of a removed replica that closed just before its removal, or while tierd was not running.
         The cluster can no longer be queried about its topic, so it is archived only if it has a head or pins."""
-        head, durable = self.settled(replica.id)
-        if head is None and self.pins.stock(replica.id) is None:
+        head, durable = self.durable_ranges(replica.id)
+        if head is None and self.pins.segments(replica.id) is None:
             return
         try:
             self.pins.pin(replica, durable, 0 if ends is None else ends.last_stable)
         finally:
-            self.pins.left_behind(replica.id)
+            self.pins.mark_log_removed(replica.id)
         self._rescued.add(replica)
 
     def _unneeded_ranges(self, part: PartitionId) -> Sequence[Span]:
-        replica, pinned = self.known.replicas.get(part), self.pins.stock(part)
-        if replica is not None and pinned is not None and not self.known.is_wanted(replica):
+        replica, pinned = self.broker.replicas.get(part), self.pins.segments(part)
+        if replica is not None and pinned is not None and not self.broker.is_wanted(replica):
             return [
                 *self._matching_durable_ranges(part),
-                *((segment.base, segment.next_base) for segment in pinned.closed if segment.base in pinned.unsure),
+                *((segment.base, segment.next_base) for segment in pinned.closed if segment.base in pinned.unconfirmed),
             ]
         return self._matching_durable_ranges(part)
 
     def _matching_durable_ranges(self, part: PartitionId) -> Sequence[Span]:
         """Return the durable offset ranges in the bucket that have the same history as the replica."""
-        (head, spans), replica = self.settled(part), self.known.replicas.get(part)
-        end = None if head is None or replica is None else outdated_from(head, read_epochs(replica.directory))
+        (head, spans), replica = self.durable_ranges(part), self.broker.replicas.get(part)
+        end = None if head is None or replica is None else divergence_start(head, read_epochs(replica.directory))
         return spans if end is None else [(start, min(stop, end)) for start, stop in spans if start < end]
 
     def _enforce_space_limits(self) -> None:
-        self._sole_copies = self.pins.only_here()
+        self._sole_copies = self.pins.sole_copies()
         if self.max_bytes is not None:
-            self._drop(oldest(self._sole_copies, self.only_here_bytes - self.max_bytes), "watch.pin.max.bytes")
+            self._drop(oldest(self._sole_copies, self.sole_copy_bytes - self.max_bytes), "watch.pin.max.bytes")
         if (min_free_bytes := self.state.options.disk_drop_bytes) is not None:
-            for place in {copy.place for copy in self._sole_copies}:
-                copies = [copy for copy in self._sole_copies if copy.place == place]
+            for place in {copy.pin_dir for copy in self._sole_copies}:
+                copies = [copy for copy in self._sole_copies if copy.pin_dir == place]
                 self._drop(oldest(copies, min_free_bytes - self.pins.disk.free_bytes(place)), "tierd.disk.drop.bytes")
 
-    def _drop(self, copies: Sequence[OnlyHere], setting: str) -> None:
+    def _drop(self, copies: Sequence[SoleCopy], setting: str) -> None:
         """Drop pins, recording the offsets durably first."""
         names, now_ms = self.pins.names, self.state.clock.now_ms()
         for copy in copies:
             start, stop = copy.view.base, copy.view.next_base
-            self.given_up.add(
+            self.dropped.add(
                 copy.part, Gap(start=start, stop=stop, reason=_DROP_REASON, who=setting, accepted_ms=now_ms)
             )
             fields = {"partition": str(names[copy.part]), "start": start, "stop": stop}
@@ -196,14 +198,14 @@ class Keeping:
             )
             self.pins.unpin(copy.part, [(start, stop)])
         if copies:
-            self._sole_copies = self.pins.only_here()
+            self._sole_copies = self.pins.sole_copies()
 
     @property
-    def only_here_bytes(self) -> int:
+    def sole_copy_bytes(self) -> int:
         """The disk space used by segments that Kafka has deleted and the bucket does not have."""
         return sum(copy.disk_bytes for copy in self._sole_copies)
 
-    def hindrances(self) -> Iterator[str]:
+    def health_problems(self) -> Iterator[str]:
         """Problems that do not concern the archiving of a particular partition."""
         yield from (f"{action}: {error}" for (action, name), error in self._failures.items() if name is None)
 
@@ -212,9 +214,9 @@ class Keeping:
         for (action, name), error in self._failures.items():
             if name is not None:
                 yield _make_failure(f"{action}: {error}", name)
-        yield from (_make_failure(reason, None) for reason in self.log_dirs.left_out.values())
-        for path, error in self.known.look.replicas.failed.items():
-            name = None if path in self.pins.places else partition_of(path.name)
+        yield from (_make_failure(reason, None) for reason in self.log_dirs.unusable.values())
+        for path, error in self.broker.last_scan.replicas.failed.items():
+            name = None if path in self.pins.pin_dirs else partition_of(path.name)
             yield _make_failure(f"cannot read {path}: {error}", name)
         for part, folder in dict.fromkeys((copy.part, copy.folder) for copy in self._sole_copies if not copy.stable):
             reason = f"{folder} has segments that the cluster never confirmed as committed; see watch.pin.vouched"
@@ -223,8 +225,8 @@ class Keeping:
     def notes(self) -> Iterator[str]:
         if self._sole_copies:
             kept = f"{len(self._sole_copies)} segments that Kafka has deleted are pinned until they are uploaded"
-            yield f"{kept}: {self.only_here_bytes} bytes on disk"
-        heads = (self.settled(part)[0] for part in self._skipped)
+            yield f"{kept}: {self.sole_copy_bytes} bytes on disk"
+        heads = (self.durable_ranges(part)[0] for part in self._skipped)
         for topic in sorted({head.topic for head in heads if head is not None})[:_MAX_NAMED_TOPICS]:
             yield f"topic {topic} is now compacted and is no longer archived; set watch.compacted=true to archive it"
 

@@ -4,27 +4,27 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from tierd.base.ids import NO_ID, PartitionId, Uuid
-from tierd.tiering.watching.scan import Look
+from tierd.tiering.watching.scan import ScanResult
 from tierd.tiering.watching.values import ClusterTopic, Placement, Replica
 
 
 @dataclass(slots=True)
-class Known:
+class BrokerState:
     """`PinManager` and `ClusterPoller` each replace whole fields. The methods do no I/O."""
 
     node: int | None
     """The broker id."""
-    compacted_too: bool
+    include_compacted: bool
     wants: Callable[[str], bool] = lambda _: True
     """Returns whether a topic name is selected for archiving."""
-    look: Look = field(default_factory=Look)
+    last_scan: ScanResult = field(default_factory=ScanResult)
     topics: Mapping[str, ClusterTopic] = field(default_factory=dict)
     assigned_ids: Mapping[Uuid, Uuid] = field(default_factory=dict)
     """The id under which a replica is archived, by each of its `local_topic_ids` (see `topic_id_resolver`)."""
 
     @property
     def replicas(self) -> Mapping[PartitionId, Replica]:
-        return self.look.replicas.by_id
+        return self.last_scan.replicas.by_id
 
     def leads(self, replica: Replica) -> bool:
         placement = self._placement(replica)
@@ -58,7 +58,7 @@ class Known:
 
     def is_wanted(self, replica: Replica) -> bool:
         topic = self._get_topic(replica)
-        return self.compacted_too or topic is None or not topic.compacted
+        return self.include_compacted or topic is None or not topic.compacted
 
     def is_leaderless(self, part: PartitionId) -> bool:
         """Return whether no known leader archives the partition: it has none, left this broker, or has no metadata."""

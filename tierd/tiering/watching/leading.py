@@ -12,24 +12,24 @@ from typing import NamedTuple
 
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId
-from tierd.base.logs import Doubling
+from tierd.base.logs import FailureLogThrottle
 from tierd.config.state_files import CUTS
 from tierd.remote.errors import ClaimLost
 from tierd.storage import names
-from tierd.tiering.archive.survey import Survey
-from tierd.tiering.copying import Copying
+from tierd.tiering.archive.survey import BucketInventory
+from tierd.tiering.copying import UploadScheduler
 from tierd.tiering.fingerprints import FingerprintReader
 from tierd.tiering.options import TopicState
-from tierd.tiering.publish import Publisher
-from tierd.tiering.state import TierState
-from tierd.tiering.watching.known import Known
+from tierd.tiering.publish import MetadataPublisher
+from tierd.tiering.state import TiererContext
+from tierd.tiering.watching.known import BrokerState
 from tierd.tiering.watching.offline import read_epochs
-from tierd.tiering.watching.pins import Pins
-from tierd.tiering.watching.showing import Showing
-from tierd.tiering.watching.state import LeaderOwnership, Term, stamp_of
-from tierd.tiering.watching.taking import Taken, Taking
-from tierd.tiering.watching.values import Ends, Replica
-from tierd.tiering.watching.views import in_a_row
+from tierd.tiering.watching.pins import PinStore
+from tierd.tiering.watching.showing import UploadViewBuilder
+from tierd.tiering.watching.state import LeaderOwnership, Term, head_version
+from tierd.tiering.watching.taking import LeaderTakeover, TakeoverResult
+from tierd.tiering.watching.values import EndOffsets, Replica
+from tierd.tiering.watching.views import uploadable_prefix
 
 log = logging.getLogger(__name__)
 
@@ -50,27 +50,27 @@ class NoLeaderEpochs(TierdError):
 
 
 @dataclass(slots=True)
-class Leading:
+class LeadershipManager:
     """Call `release_lost` and `acquire_led` whenever the state of the disk or the cluster changes."""
 
-    state: TierState
+    context: TiererContext
     ownership: LeaderOwnership
-    known: Known
-    ends: Mapping[PartitionId, Ends]
-    pins: Pins
-    is_checked: Callable[[PartitionId, Ends], bool]
+    known: BrokerState
+    ends: Mapping[PartitionId, EndOffsets]
+    pins: PinStore
+    is_checked: Callable[[PartitionId, EndOffsets], bool]
     """Whether the partition's pins have been checked against the leader's log."""
-    survey: Survey
-    publisher: Publisher
-    copying: Copying
+    survey: BucketInventory
+    publisher: MetadataPublisher
+    scheduler: UploadScheduler
     is_confirmed: Callable[[Replica], bool]
-    """Whether the replica's topic id is confirmed. See `IdResolver`."""
+    """Whether the replica's topic id is confirmed. See `TopicIdResolver`."""
     blockers: dict[PartitionId, Blocker] = field(default_factory=dict)
-    _view_builders: dict[PartitionId, Showing] = field(default_factory=dict)
-    _log_throttle: Doubling = field(default_factory=Doubling)
+    _view_builders: dict[PartitionId, UploadViewBuilder] = field(default_factory=dict)
+    _log_throttle: FailureLogThrottle = field(default_factory=FailureLogThrottle)
     _lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
-    def to_ask(self) -> set[PartitionId]:
+    def partitions_to_poll(self) -> set[PartitionId]:
         """Return the partitions whose leader epoch is needed: those that have pins or are not acquired yet."""
         pinned = set(self.pins.parts)
         return {
@@ -79,7 +79,7 @@ class Leading:
             if replica.id in pinned or replica.id not in self.ownership.terms
         }
 
-    def resign(self) -> None:
+    def release_lost(self) -> None:
         """Release the partitions that the broker no longer leads or whose head another tierd has written."""
         for part in list(self._view_builders):
             replica, term, ends = self.known.replicas.get(part), self.ownership.terms.get(part), self.ends.get(part)
@@ -89,11 +89,11 @@ class Leading:
             led_ids = {led.id for led in self._led_replicas()}
             self.blockers = {part: blocker for part, blocker in self.blockers.items() if part in led_ids}
 
-    async def lead(self) -> None:
+    async def acquire_led(self) -> None:
         """Acquire newly led partitions and refresh the views of all acquired ones. Raises DiskFull."""
         async with self._lock:
-            self.resign()
-            if not self.state.held:
+            self.release_lost()
+            if not self.context.held:
                 return
             due = iter(
                 [
@@ -104,13 +104,13 @@ class Leading:
             )
             await asyncio.gather(*(self._acquire_each(due) for _ in range(_CONCURRENCY)))
             for part in list(self._view_builders):
-                await self.show(part)
+                await self.refresh_view(part)
                 self._update_topic(part)
                 self.ownership.observe_head(part, self.survey.heads.get(part))
 
-    async def show(self, part: PartitionId) -> None:
+    async def refresh_view(self, part: PartitionId) -> None:
         """Rebuild the partition's view and wake the upload scheduler."""
-        context, builder, ends = self.state, self._view_builders.get(part), self.ends.get(part)
+        context, builder, ends = self.context, self._view_builders.get(part), self.ends.get(part)
         if builder is None or ends is None or ends.leader_epoch != self.ownership.leader_epoch(part):
             return
         replica = self.known.replicas.get(part, builder.replica)
@@ -124,7 +124,7 @@ class Leading:
         self.blockers.pop(part, None)
         if view is not None and self._view_builders.get(part) is builder:
             context.views.put(view)
-            self.copying.wake(part)
+            self.scheduler.wake(part)
 
     def _led_replicas(self) -> Iterator[Replica]:
         """Yield the led replicas that have something to upload: a rolled segment or, for partition 0, the topic
@@ -139,7 +139,7 @@ class Leading:
     async def _acquire_each(self, due: Iterator[Replica]) -> None:
         for replica in due:
             part, ends = replica.id, self.ends.get(replica.id)
-            if ends is None or not self.is_checked(part, ends) or self.copying.is_busy(part):
+            if ends is None or not self.is_checked(part, ends) or self.scheduler.is_busy(part):
                 continue  # pins may be from a truncated log; an earlier term's upload would commit into this term
             try:
                 taken = await self._acquire(replica, ends.leader_epoch)
@@ -147,16 +147,16 @@ class Leading:
                 self._record_blocker(replica, error)
                 self._release(part)
                 continue
-            folder = self.state.options.state_dir / CUTS / str(part)
-            self._view_builders[part] = Showing(self.state, self.pins, folder, replica, taken.torn)
+            folder = self.context.options.state_dir / CUTS / str(part)
+            self._view_builders[part] = UploadViewBuilder(self.context, self.pins, folder, replica, taken.diverged)
             log.info(
                 "started archiving the partition", extra={"partition": str(replica.name), "epoch": ends.leader_epoch}
             )
-            await self.show(part)
+            await self.refresh_view(part)
 
-    async def _acquire(self, replica: Replica, epoch: int) -> Taken:
+    async def _acquire(self, replica: Replica, epoch: int) -> TakeoverResult:
         """Load the partition's remote state and fence the previous leader's tierd. Raises TierdError, OSError."""
-        context, part, name = self.state, replica.id, replica.name
+        context, part, name = self.context, replica.id, replica.name
         epochs = await context.blocking(lambda: read_epochs(replica.directory))
         if not epochs:
             await context.blocking(lambda: _require_current_format(replica))
@@ -164,49 +164,51 @@ class Leading:
         if epochs[-1].epoch != epoch:
             raise ClaimLost(f"the cluster reports leader epoch {epoch}, but the log is in epoch {epochs[-1].epoch}")
         await self.publisher.forget(part)
-        takeover = Taking(context.bucket, context.catalog, context.now_ms, context.options.age_guard_ms)
-        result = await context.blocking(lambda: takeover.take(name, part, epoch, epochs))
+        takeover = LeaderTakeover(context.bucket, context.catalog, context.now_ms, context.options.age_guard_ms)
+        result = await context.blocking(lambda: takeover.load(name, part, epoch, epochs))
         head = result.head
         if head is None:
             context.catalog.set_log_start(part, self._first_offset(replica))
-        self.ownership.terms[part] = Term(epoch, tuple(epochs), stamp_of(head))
+        self.ownership.terms[part] = Term(epoch, tuple(epochs), head_version(head))
         if head is not None and (head.epoch, head.node) == (epoch, context.node):
             return result  # no other leader has written since
-        if not await self.publisher.heads([part]):
+        if not await self.publisher.write_heads([part]):
             raise ClaimLost(
                 f"cannot write the partition head: {self.publisher.last_error or 'another writer changed it'}"
             )
-        return await context.blocking(lambda: takeover.again(name, part, result, epochs))
+        return await context.blocking(lambda: takeover.reload(name, part, result, epochs))
 
     def _first_offset(self, replica: Replica) -> int:
         """Return the log start offset for a partition that has no head yet."""
-        stock = self.pins.stock(replica.id)
-        segments = self.state.catalog.views(replica.id) or (() if stock is None else in_a_row(stock, 0).closed)
+        stock = self.pins.segments(replica.id)
+        segments = self.context.catalog.views(replica.id) or (
+            () if stock is None else uploadable_prefix(stock, 0).closed
+        )
         return segments[0].base if segments else replica.bases[0]
 
     def _release(self, part: PartitionId) -> None:
         self.ownership.terms.pop(part, None)
-        self.state.views.remove(part)
+        self.context.views.remove(part)
         self._view_builders.pop(part, None)
-        self.copying.forget(part)
-        self.state.catalog.forget(part)
+        self.scheduler.forget(part)
+        self.context.catalog.reset_partition(part)
 
     def _update_topic(self, part: PartitionId) -> None:
         """Update the topic file if this broker leads partition 0."""
         first = None if part.partition else self.known.replicas.get(part)
         if first is None or not self.known.leads(first):
             return
-        topic, known = self.known.topics[first.name.topic], self.state.catalog.topic(part.topic_id)
+        topic, known = self.known.topics[first.name.topic], self.context.catalog.topic(part.topic_id)
         current = TopicState(
             topic=first.name.topic,
             topic_id=part.topic_id,
             partitions=len(topic.partitions),
             config={"cleanup.policy": "compact"} if topic.compacted else {},
-            created_ms=_created_ms(first, self.state.clock.now_ms()) if known is None else known[0].created_ms,
+            created_ms=_created_ms(first, self.context.clock.now_ms()) if known is None else known[0].created_ms,
             adopted=True,
         )
         if known is None or known[0] != current:
-            self.state.catalog.set_topic(current)
+            self.context.catalog.set_topic(current)
 
     def _record_blocker(self, replica: Replica, error: Exception) -> None:
         self.blockers[replica.id] = Blocker(str(error), is_transient=isinstance(error, ClaimLost | FileNotFoundError))

@@ -8,7 +8,7 @@ from tierd.remote.view import RemoteStatus
 from tierd.storage.view import FollowedPartition
 from tierd.tiering import messages as m
 from tierd.tiering.archive.link import TopicMirror, TopicSink
-from tierd.tiering.link import TierLink
+from tierd.tiering.link import TiererClient
 from tierd.tiering.watching.telling import with_ends
 
 
@@ -30,7 +30,7 @@ class ReplicaSink(TopicSink, Protocol):
 
 
 class WatchSession:
-    def __init__(self, client: TierLink, sink: ReplicaSink) -> None:
+    def __init__(self, client: TiererClient, sink: ReplicaSink) -> None:
         self._client = client
         self._sink = sink
         self._mirror = TopicMirror(client, sink)

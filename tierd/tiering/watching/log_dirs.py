@@ -8,15 +8,15 @@ from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile, DiskFull, StartRefused
 from tierd.storage import names
 from tierd.storage.dirlock import DirectoryLock
-from tierd.storage.folders import make_folder
+from tierd.storage.folders import make_directory
 from tierd.storage.metadata import parse_meta_properties
-from tierd.tiering.watching.holding import Descriptors, Links, why_no_links
-from tierd.tiering.watching.pins import Pins
+from tierd.tiering.watching.holding import DescriptorHolder, HardLinkHolder, check_hard_links
+from tierd.tiering.watching.pins import PinStore
 
 log = logging.getLogger(__name__)
 
 
-class LogDirs:
+class WatchedLogDirs:
     """`pins.pin_dirs` lists the usable directories. Call `refresh` before each scan."""
 
     def __init__(self, places: Mapping[Path, Path], node_id: int, disk: Disk, *, by_links: bool) -> None:
@@ -27,16 +27,16 @@ class LogDirs:
         """
         self._pin_dirs, self._node_id, self._by_links = places, node_id, by_links
         self._locks: dict[Path, DirectoryLock] = {}
-        self.pins = Pins(disk, Links(disk) if by_links else Descriptors(disk))
+        self.pins = PinStore(disk, HardLinkHolder(disk) if by_links else DescriptorHolder(disk))
         self.cluster_id = ""
         """Empty if `meta.properties` has none, as before Kafka 2.4."""
-        self.left_out: Mapping[Path, str] = {}
+        self.unusable: Mapping[Path, str] = {}
         """The error message for each unusable directory."""
         self._open_all(tolerated=(OSError, CorruptFile))
         if not self._locks:
-            raise StartRefused("; ".join(self.left_out.values()))
+            raise StartRefused("; ".join(self.unusable.values()))
 
-    def renew(self) -> bool:
+    def refresh(self) -> bool:
         """Forget the pins on lost disks and open directories that have become usable. Return whether any was opened."""
         for log_dir, lock in list(self._locks.items()):
             if not lock.is_in_place:
@@ -54,16 +54,16 @@ class LogDirs:
                 self._open(log_dir)
             except tolerated as error:
                 unusable[log_dir] = f"cannot use log directory {log_dir}; skipping it until it is usable: {error}"
-                if log_dir not in self.left_out:
+                if log_dir not in self.unusable:
                     log.error("%s", unusable[log_dir])
-        self.left_out = unusable
+        self.unusable = unusable
 
     def _open(self, log_dir: Path) -> None:
         self._check_identity(log_dir / names.META_PROPERTIES)
         pin_dir, disk = self._pin_dirs[log_dir], self.pins.disk
-        if self._by_links and (problem := why_no_links(disk, log_dir, pin_dir)) is not None:
+        if self._by_links and (problem := check_hard_links(disk, log_dir, pin_dir)) is not None:
             raise StartRefused(problem)
-        make_folder(disk, pin_dir)
+        make_directory(disk, pin_dir)
         lock = DirectoryLock(pin_dir)
         try:
             self.pins.load(log_dir, pin_dir)

@@ -18,19 +18,21 @@ from tierd.storage.checkpoints import parse_checkpoint
 from tierd.storage.epochs import parse_epochs
 from tierd.storage.names import Suffix
 from tierd.storage.snapshot import open_transactions, parse_snapshot
-from tierd.tiering.watching.values import Ends, Replica
+from tierd.tiering.watching.values import EndOffsets, Replica
 
 log = logging.getLogger(__name__)
 
 
-def fitting(replicas: Iterable[Replica], reported: Mapping[TopicPartition, Ends]) -> dict[PartitionId, Ends]:
+def applicable_ends(
+    replicas: Iterable[Replica], reported: Mapping[TopicPartition, EndOffsets]
+) -> dict[PartitionId, EndOffsets]:
     """Return the end offsets that leaders *reported*, for the replicas that have the leader's records below them.
 
     A replica that has not yet seen the new leader may have different records until it truncates its log (KIP-101).
     """
     replicated = cache(lambda log_dir: _read(log_dir / names.REPLICATION_CHECKPOINT))
 
-    def fits(replica: Replica, ends: Ends) -> bool:
+    def fits(replica: Replica, ends: EndOffsets) -> bool:
         if any(last.epoch == ends.leader_epoch for last in read_epochs(replica.directory)[-1:]):
             return True
         return ends.high_watermark <= replicated(replica.directory.parent).get(replica.name, 0)
@@ -51,10 +53,10 @@ def read_epochs(directory: Path) -> list[EpochStart]:
         return []
 
 
-def offline_ends(replicas: Iterable[Replica]) -> dict[PartitionId, Ends]:
+def ends_from_checkpoints(replicas: Iterable[Replica]) -> dict[PartitionId, EndOffsets]:
     """Return the end offsets according to local files. Replicas without readable checkpoints are omitted."""
     checkpoints: dict[Path, Mapping[TopicPartition, int]] = {}
-    found: dict[PartitionId, Ends] = {}
+    found: dict[PartitionId, EndOffsets] = {}
     for replica in replicas:
         log_dir = replica.directory.parent
         if log_dir not in checkpoints:
@@ -87,7 +89,7 @@ def _read(path: Path) -> dict[TopicPartition, int]:
         return {}
 
 
-def _ends(replica: Replica, end: int) -> Ends | None:
+def _ends(replica: Replica, end: int) -> EndOffsets | None:
     """Raises OSError, CorruptFile."""
     epochs = read_epochs(replica.directory)
     parsed = (names.parse_segment_file(name) for name in os.listdir(replica.directory))
@@ -98,4 +100,4 @@ def _ends(replica: Replica, end: int) -> Ends | None:
     path = replica.directory / names.snapshot_file(newest)
     still_open = open_transactions(parse_snapshot(path.read_bytes(), str(path)))
     stable = still_open[0][0] if still_open else newest
-    return Ends(high_watermark=end, last_stable=stable, leader_epoch=epochs[-1].epoch)
+    return EndOffsets(high_watermark=end, last_stable=stable, leader_epoch=epochs[-1].epoch)

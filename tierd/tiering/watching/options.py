@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from tierd.config.watch import LINKS, Watch, wants
+from tierd.config.watch import LINKS, Watch, is_topic_selected
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -25,10 +25,10 @@ class WatchOptions:
 
     def wants(self, topic: str) -> bool:
         """Return whether the topic's name passes the include and exclude patterns."""
-        return wants(topic, self.include, self.exclude)
+        return is_topic_selected(topic, self.include, self.exclude)
 
     def is_vouched_for(self, topic: str) -> bool:
-        return wants(topic, self.vouched, ())
+        return is_topic_selected(topic, self.vouched, ())
 
 
 def watch_options(watch: Watch) -> WatchOptions:

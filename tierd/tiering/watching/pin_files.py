@@ -6,10 +6,10 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import closing
 from pathlib import Path
 
-from tierd.base.disk import Disk, publish
+from tierd.base.disk import Disk, write_atomically
 from tierd.base.ids import ID_CHARS, PartitionId, Uuid
 from tierd.storage import names
-from tierd.storage.folders import make_folder
+from tierd.storage.folders import make_directory
 from tierd.storage.names import Suffix
 from tierd.storage.view import SegmentView
 from tierd.tiering.watching.values import Replica
@@ -19,15 +19,15 @@ _STABLE = "stable"
 _COPY_BYTES = 4 << 20
 
 
-def folder_of(pin_dir: Path, replica: Replica) -> Path:
+def partition_folder(pin_dir: Path, replica: Replica) -> Path:
     return pin_dir / replica.name.topic / str(replica.id)
 
 
-def topics_in(pin_dir: Path) -> list[Path]:
+def list_topic_folders(pin_dir: Path) -> list[Path]:
     return sorted(path for path in pin_dir.iterdir() if path.is_dir()) if pin_dir.is_dir() else []
 
 
-def parts_in(topic: Path) -> Iterator[tuple[PartitionId, Path]]:
+def list_partition_folders(topic: Path) -> Iterator[tuple[PartitionId, Path]]:
     """Yield the partition folders and ignore other entries. Raises OSError."""
     for folder in sorted(topic.iterdir()):
         part = _parse(folder.name)
@@ -58,12 +58,14 @@ def read_stable(folder: Path) -> dict[tuple[int, int], int]:
 
 def write_stable(disk: Disk, folder: Path, segments: Iterable[SegmentView]) -> None:
     lines = (b"%d %d %d\n" % (segment.base, segment.next_base, segment.size_bytes) for segment in segments)
-    publish(disk, folder / _STABLE, b"".join(lines))
+    write_atomically(disk, folder / _STABLE, b"".join(lines))
 
 
-def carry(disk: Disk, source: Path, target: Path, bases: Collection[int], ends: Collection[int], *, link: bool) -> None:
+def transfer_segments(
+    disk: Disk, source: Path, target: Path, bases: Collection[int], ends: Collection[int], *, link: bool
+) -> None:
     """Copy the segments to *target*, or with *link*, hard-link them where possible. Raises DiskFull, OSError."""
-    make_folder(disk, target)
+    make_directory(disk, target)
     for path in sorted(source.iterdir(), key=lambda path: path.suffix == Suffix.LOG):
         if path.name != _STABLE and _belongs(path.name, bases, ends) and not (target / path.name).exists():
             if link and _try_link(disk, path, target / path.name):
@@ -94,7 +96,9 @@ def copy_bytes(disk: Disk, fd: int, start: int, stop: int, target: Path) -> None
             writer.pwrite(os.pread(fd, min(_COPY_BYTES, stop - at), at), at - start)
 
 
-def tidy(disk: Disk, drop: Callable[[Path], None], folder: Path, bases: Collection[int], ends: Collection[int]) -> None:
+def remove_unused_files(
+    disk: Disk, drop: Callable[[Path], None], folder: Path, bases: Collection[int], ends: Collection[int]
+) -> None:
     """Delete the files that belong to no segment with these *bases* and *ends*, and the folder if none remains. Logs
     are deleted first, because the other files are ignored without them."""
     if not folder.exists():
@@ -104,10 +108,10 @@ def tidy(disk: Disk, drop: Callable[[Path], None], folder: Path, bases: Collecti
             drop(path)
     if not bases:
         disk.rmdir(folder)
-        drop_empty(disk, folder.parent)
+        remove_if_empty(disk, folder.parent)
 
 
-def drop_empty(disk: Disk, topic: Path) -> None:
+def remove_if_empty(disk: Disk, topic: Path) -> None:
     if not any(topic.iterdir()):
         disk.rmdir(topic)
 

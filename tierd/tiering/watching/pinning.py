@@ -13,21 +13,21 @@ from pathlib import Path
 
 from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile, DiskFull
-from tierd.base.spans import Span, covers, runs
+from tierd.base.spans import Span, covers, merge_spans
 from tierd.remote.manifest import EpochStart
 from tierd.storage import names
-from tierd.storage.folders import make_folder
+from tierd.storage.folders import make_directory
 from tierd.storage.inspection import SegmentFiles, measure_segment
 from tierd.storage.metadata import parse_partition_metadata
 from tierd.storage.names import Suffix
 from tierd.storage.view import SegmentView
 from tierd.tiering.watching.closed import describe_segment, get_last_record
-from tierd.tiering.watching.cuts import shorten
-from tierd.tiering.watching.holding import Holder
-from tierd.tiering.watching.holes import is_dead
+from tierd.tiering.watching.cuts import truncate_pinned_segment
+from tierd.tiering.watching.holding import PinHolder
+from tierd.tiering.watching.holes import is_divergent
 from tierd.tiering.watching.offline import read_epochs
 from tierd.tiering.watching.pin_files import log_bases, read_stable
-from tierd.tiering.watching.values import Replica, joined_from
+from tierd.tiering.watching.values import Replica, contiguous_start
 
 log = logging.getLogger(__name__)
 
@@ -37,7 +37,7 @@ _INDEX_SUFFIXES = (Suffix.INDEX, Suffix.TIME_INDEX, Suffix.TXN_INDEX)
 @dataclass(frozen=True, slots=True)
 class Pin:
     view: SegmentView
-    mark: tuple[int, int]
+    file_version: tuple[int, int]
     """The inode and mtime of its log."""
     last: tuple[int, int] | None
     """The offset and leader epoch of its last record."""
@@ -50,9 +50,9 @@ class Pin:
     stable: bool = False
     """Whether it was seen in the replica's log below the last stable offset."""
 
-    def is_dead(self, epochs: Sequence[EpochStart]) -> bool:
+    def is_divergent(self, epochs: Sequence[EpochStart]) -> bool:
         """Return whether an election has discarded its last record."""
-        return self.last is not None and is_dead(epochs, *self.last)
+        return self.last is not None and is_divergent(epochs, *self.last)
 
     @property
     def lost(self) -> Span | None:
@@ -64,7 +64,7 @@ class Pin:
         return replace(self, view=replace(self.view, next_base=next_base), stable=True)
 
 
-def pins_in(folder: Path) -> dict[int, Pin]:
+def load_pins(folder: Path) -> dict[int, Pin]:
     """Load the pins of an earlier run, by base offset. Raises OSError."""
     stable, pins = read_stable(folder), {base: _pin_of(folder, base) for base in log_bases(folder)}
     for base, pin in pins.items():
@@ -86,14 +86,14 @@ def _file_version(path: Path) -> tuple[int, int]:
 
 
 @dataclass(slots=True)
-class Pinning:
+class ReplicaPinner:
     disk: Disk
-    holder: Holder
+    holder: PinHolder
     replica: Replica
     folder: Path
     pins: dict[int, Pin]
     """By base offset. Modified by `run`."""
-    untidy: bool = False
+    has_unused_files: bool = False
     """Whether the folder has files that belong to none of `pins`."""
 
     def run(self, durable: Sequence[Span], stable_to: int) -> DiskFull | OSError | None:
@@ -106,7 +106,7 @@ class Pinning:
             self._forget(self._find_invalid(epochs))
             missing = self._find_unpinned(durable)
             if missing:
-                make_folder(self.disk, self.folder)
+                make_directory(self.disk, self.folder)
             for base, next_base in missing:
                 if self._pin_segment(base, next_base):
                     added.append(base)
@@ -122,7 +122,7 @@ class Pinning:
         return failure
 
     def _forget(self, bases: list[int]) -> None:
-        self.untidy |= bool(bases)
+        self.has_unused_files |= bool(bases)
         for base in bases:
             self.pins.pop(base, None)
 
@@ -130,9 +130,9 @@ class Pinning:
         """Truncate a diverged pin if an election made the replica restart its log at an offset inside the pin."""
         start = self.replica.bases[0]
         for base, pin in self.pins.items():
-            if pin.stable and base < start < pin.view.next_base and pin.is_dead(epochs) and self._is_same_topic():
+            if pin.stable and base < start < pin.view.next_base and pin.is_divergent(epochs) and self._is_same_topic():
                 try:
-                    shorten(self.disk, self.folder, pin.view, start)
+                    truncate_pinned_segment(self.disk, self.folder, pin.view, start)
                 except CorruptFile as error:
                     log.warning("cannot truncate a pinned segment that diverged from the partition's log: %s", error)
                 else:
@@ -144,7 +144,7 @@ class Pinning:
         def is_invalid(base: int, pin: Pin) -> bool:
             if pin.stable:  # truncation by the replica also affects the hard link
                 file_bytes = os.stat(self.folder / names.log_file(base)).st_size
-                return file_bytes not in (pin.view.size_bytes, pin.file_bytes) or pin.is_dead(epochs)
+                return file_bytes not in (pin.view.size_bytes, pin.file_bytes) or pin.is_divergent(epochs)
             if base < self.replica.bases[0]:  # an empty one may be the initial segment of a new replica
                 return not pin.view.size_bytes
             return base not in closed or self._is_rewritten(pin)
@@ -155,7 +155,7 @@ class Pinning:
     def _is_rewritten(self, pin: Pin) -> bool:
         """Return whether the replica truncated the segment and then rewrote it, or created a new one of that name."""
         try:
-            return _file_version(self._get_log_path(pin.view.base)) != pin.mark
+            return _file_version(self._get_log_path(pin.view.base)) != pin.file_version
         except FileNotFoundError:
             return False  # already deleted by retention
 
@@ -166,10 +166,10 @@ class Pinning:
     def _find_unpinned(self, durable: Sequence[Span]) -> list[Span]:
         """Return the base offset and apparent end of each segment that needs a pin, oldest first."""
         replica, pins = self.replica, self.pins
-        safe = runs([*durable, *((base, pin.view.next_base) for base, pin in pins.items() if pin.stable)])
+        safe = merge_spans([*durable, *((base, pin.view.next_base) for base, pin in pins.items() if pin.stable)])
         return [
             (base, stop)
-            for base, stop in pairwise((*replica.leaving, *replica.bases))
+            for base, stop in pairwise((*replica.expired, *replica.bases))
             if not covers(safe, base, stop)
             and (base not in pins or (pins[base].stable and self._is_rewritten(pins[base])))
         ]
@@ -177,7 +177,7 @@ class Pinning:
     def _confirm(self, stable_to: int) -> None:
         """Mark pins as stable, except those before a gap: a lagging replica discards its log, acknowledged or not."""
         following = dict(pairwise(self.replica.bases))
-        start = joined_from([pin.view for _, pin in sorted(self.pins.items())], self.replica.bases[0])
+        start = contiguous_start([pin.view for _, pin in sorted(self.pins.items())], self.replica.bases[0])
         for base, pin in self.pins.items():
             end = following.get(base, pin.view.next_base)
             if not pin.stable and base >= start and end <= stable_to and self._reaches(pin.view, end):
@@ -201,8 +201,8 @@ class Pinning:
         for offset in (base, next_base):
             self._pin_file(names.snapshot_file(offset))
         pin = _pin_of(self.folder, base, next_base) if self._pin_file(names.log_file(base)) else None
-        if pin is None or (not pin.view.size_bytes and base in self.replica.leaving):
-            self.untidy = True
+        if pin is None or (not pin.view.size_bytes and base in self.replica.expired):
+            self.has_unused_files = True
             return False
         for path in filter(Path.exists, absent):  # left from an earlier segment with this name
             self.holder.drop(path)

@@ -18,14 +18,22 @@ from tierd.base.ids import PartitionId, TopicPartition
 from tierd.base.spans import Span, covers
 from tierd.storage import names
 from tierd.storage.view import SegmentView
-from tierd.tiering.watching.holding import Holder
-from tierd.tiering.watching.pin_files import carry, drop_empty, folder_of, parts_in, tidy, topics_in, write_stable
-from tierd.tiering.watching.pinning import Pin, Pinning, pins_in
-from tierd.tiering.watching.values import Replica, Stock, joined_from
+from tierd.tiering.watching.holding import PinHolder
+from tierd.tiering.watching.pin_files import (
+    list_partition_folders,
+    list_topic_folders,
+    partition_folder,
+    remove_if_empty,
+    remove_unused_files,
+    transfer_segments,
+    write_stable,
+)
+from tierd.tiering.watching.pinning import Pin, ReplicaPinner, load_pins
+from tierd.tiering.watching.values import PinnedSegments, Replica, contiguous_start
 
 
 @dataclass(frozen=True, slots=True)
-class OnlyHere:
+class SoleCopy:
     """A pinned segment that Kafka has deleted, so that the pin is the only local copy."""
 
     part: PartitionId
@@ -36,11 +44,11 @@ class OnlyHere:
     """The disk space that dropping the pin would free."""
 
     @property
-    def place(self) -> Path:
+    def pin_dir(self) -> Path:
         return self.folder.parent.parent
 
 
-def oldest(held: Iterable[OnlyHere], need_bytes: int) -> list[OnlyHere]:
+def oldest(held: Iterable[SoleCopy], need_bytes: int) -> list[SoleCopy]:
     """Return the first of *held* that together occupy at least *need_bytes*."""
     chosen = []
     for copy in held:
@@ -62,17 +70,23 @@ class _PartitionPins:
     """The base offsets of Kafka's segments. Empty if the broker no longer has the log."""
 
     @cached_property
-    def stock(self) -> Stock:
+    def stock(self) -> PinnedSegments:
         closed = tuple(pin.view for _, pin in sorted(self.pins.items()))
         unsure = frozenset(base for base, pin in self.pins.items() if not pin.stable)
         lost = tuple(pin.lost for _, pin in sorted(self.pins.items()) if pin.lost is not None)
-        return Stock(self.folder, closed, unsure, joined_from(closed, self.bases[0]) if self.bases else 0, lost)
+        return PinnedSegments(
+            self.folder, closed, unsure, contiguous_start(closed, self.bases[0]) if self.bases else 0, lost
+        )
 
     @cached_property
     def unsure_end(self) -> int | None:
         stock = self.stock
         return next(
-            (view.next_base for view in stock.closed if view.base in stock.unsure and view.base >= stock.joined_from),
+            (
+                view.next_base
+                for view in stock.closed
+                if view.base in stock.unconfirmed and view.base >= stock.contiguous_from
+            ),
             None,
         )
 
@@ -86,27 +100,27 @@ class _PartitionPins:
 
 
 @dataclass(slots=True)
-class Pins:
+class PinStore:
     disk: Disk
-    holder: Holder
-    places: dict[Path, Path] = field(default_factory=dict)
+    holder: PinHolder
+    pin_dirs: dict[Path, Path] = field(default_factory=dict)
     """The pin directory of each loaded log directory."""
     _parts: dict[PartitionId, _PartitionPins] = field(default_factory=dict)
 
     def load(self, log_dir: Path, pin_dir: Path) -> None:
         """Register *pin_dir* for *log_dir*, and load the pins in it. Raises DiskFull, OSError."""
-        self.places[log_dir] = pin_dir
-        for topic in topics_in(pin_dir):
-            drop_empty(self.disk, topic)
-            for part, folder in parts_in(topic) if topic.exists() else ():
-                found = _PartitionPins(folder, pins_in(folder))
+        self.pin_dirs[log_dir] = pin_dir
+        for topic in list_topic_folders(pin_dir):
+            remove_if_empty(self.disk, topic)
+            for part, folder in list_partition_folders(topic) if topic.exists() else ():
+                found = _PartitionPins(folder, load_pins(folder))
                 if part in self._parts:  # a move between log directories was interrupted
                     found = self._move_pins(self._parts[part], found, self._parts[part].pins)
                 self._store(part, found)
 
     def abandon(self, log_dir: Path) -> None:
         """Undo `load` without changing any file."""
-        pin_dir = self.places.pop(log_dir)
+        pin_dir = self.pin_dirs.pop(log_dir)
         self._parts = {
             part: pinned for part, pinned in self._parts.items() if not pinned.folder.is_relative_to(pin_dir)
         }
@@ -124,11 +138,11 @@ class Pins:
         }
 
     @property
-    def unsure_ends(self) -> dict[PartitionId, int]:
+    def unconfirmed_ends(self) -> dict[PartitionId, int]:
         """The last stable offset that each partition must reach for its next pin to become stable."""
         return {part: pinned.unsure_end for part, pinned in self._parts.copy().items() if pinned.unsure_end is not None}
 
-    def stock(self, part: PartitionId) -> Stock | None:
+    def segments(self, part: PartitionId) -> PinnedSegments | None:
         """Return the pinned segments of *part*, or None if there are none."""
         pinned = self._parts.get(part)
         return None if pinned is None else pinned.stock
@@ -139,18 +153,18 @@ class Pins:
 
         Raises DiskFull or OSError. The pins made until then, oldest first, are kept; call it again for the rest.
         """
-        empty = _PartitionPins(folder_of(self.places[replica.directory.parent], replica), {})
+        empty = _PartitionPins(partition_folder(self.pin_dirs[replica.directory.parent], replica), {})
         before = self._parts.get(replica.id, empty)
         if before.folder != empty.folder:  # it has moved to another log directory
             needed = [base for base, pin in before.pins.items() if pin.stable or base < replica.bases[0]]
             before = self._move_pins(before, empty, needed)
             self._store(replica.id, before)
-        pinner = Pinning(self.disk, self.holder, replica, before.folder, dict(before.pins))
+        pinner = ReplicaPinner(self.disk, self.holder, replica, before.folder, dict(before.pins))
         failure = pinner.run(durable, stable_to)
         after = _PartitionPins(before.folder, pinner.pins, replica.bases)
         if after.pins and after.stable != before.stable:
             write_stable(self.disk, after.folder, after.stable)
-        if pinner.untidy:
+        if pinner.has_unused_files:
             self._store(replica.id, after)
         elif after.pins:
             self._parts[replica.id] = after
@@ -162,13 +176,13 @@ class Pins:
         pins of files that Kafka still has are dropped, so `pin` must follow."""
         source = self._parts[old]
         target = self._parts.get(replica.id) or _PartitionPins(
-            folder_of(self.places[replica.directory.parent], replica), {}
+            partition_folder(self.pin_dirs[replica.directory.parent], replica), {}
         )
         needed = [base for base, pin in source.pins.items() if pin.stable or replica.removed or base < replica.bases[0]]
         self._store(replica.id, self._move_pins(source, target, needed, link=True))
         del self._parts[old]
 
-    def left_behind(self, part: PartitionId) -> None:
+    def mark_log_removed(self, part: PartitionId) -> None:
         if part in self._parts:
             self._parts[part] = replace(self._parts[part], bases=())
 
@@ -176,7 +190,9 @@ class Pins:
         """Durably mark as stable the pins that can never be confirmed, because Kafka's log is gone or starts after a
         gap. Raises DiskFull, OSError."""
         before = self._parts[part]
-        stranded = [base for base in before.stock.unsure if not before.bases or base < before.stock.joined_from]
+        stranded = [
+            base for base in before.stock.unconfirmed if not before.bases or base < before.stock.contiguous_from
+        ]
         if stranded:
             stable = {base: replace(before.pins[base], stable=True) for base in stranded}
             after = replace(before, pins={**before.pins, **stable})
@@ -197,15 +213,15 @@ class Pins:
         if len(remaining) < len(pinned.pins):
             self._store(part, replace(pinned, pins=remaining))
 
-    def only_here(self) -> list[OnlyHere]:
+    def sole_copies(self) -> list[SoleCopy]:
         """Return the segments that Kafka has deleted and that only pins keep on disk, oldest first. Raises OSError."""
-        found: list[OnlyHere] = []
+        found: list[SoleCopy] = []
         for part, pinned in self._parts.items():
             for base in pinned.pins.keys() - pinned.bases:
                 path, pin = pinned.folder / names.log_file(base), pinned.pins[base]
                 stat = os.stat(path)
                 if stat.st_nlink == 0 or (stat.st_nlink == 1 and not path.is_symlink()):
-                    found.append(OnlyHere(part, pinned.folder, pin.view, pin.stable, stat.st_blocks * 512))
+                    found.append(SoleCopy(part, pinned.folder, pin.view, pin.stable, stat.st_blocks * 512))
         return sorted(found, key=lambda copy: (copy.view.append_ms, copy.view.base))
 
     def _move_pins(
@@ -215,9 +231,9 @@ class Pins:
         both = {base: source.pins[base] for base in bases}
         both |= {base: pin for base, pin in target.pins.items() if pin.stable or base not in both}
         merged = replace(target, pins=both)
-        carry(self.disk, source.folder, merged.folder, bases, merged.ends, link=link)
+        transfer_segments(self.disk, source.folder, merged.folder, bases, merged.ends, link=link)
         write_stable(self.disk, merged.folder, merged.stable)
-        tidy(self.disk, self.holder.drop, source.folder, (), ())
+        remove_unused_files(self.disk, self.holder.drop, source.folder, (), ())
         return merged
 
     def _store(self, part: PartitionId, pinned: _PartitionPins) -> None:
@@ -226,4 +242,4 @@ class Pins:
             self._parts[part] = pinned
         else:
             self._parts.pop(part, None)
-        tidy(self.disk, self.holder.drop, pinned.folder, pinned.pins.keys(), pinned.ends)
+        remove_unused_files(self.disk, self.holder.drop, pinned.folder, pinned.pins.keys(), pinned.ends)

@@ -8,11 +8,11 @@ from tierd.base.backoff import Backoff
 from tierd.ipc.calls import Call
 from tierd.remote.failures import BUCKET_ERRORS, Operation
 from tierd.tiering import messages as m
-from tierd.tiering.archive.keeper import Keeper
-from tierd.tiering.keys import try_keys
+from tierd.tiering.archive.keeper import BucketPoller
+from tierd.tiering.keys import require_keys_decrypt
 from tierd.tiering.process import TiererProcess
-from tierd.tiering.verbs import Outcome, VerbResult
-from tierd.tiering.watching.cluster import ClusterSilent
+from tierd.tiering.verbs import CommandResult, Outcome
+from tierd.tiering.watching.cluster import ClusterUnavailable
 from tierd.tiering.watching.tierer import WatchTierer
 
 log = logging.getLogger(__name__)
@@ -21,18 +21,18 @@ _MAX_RETRY_MS = 30_000
 
 
 class WatchModeHandlers:
-    def __init__(self, process: TiererProcess, tierer: WatchTierer, poller: Keeper) -> None:
+    def __init__(self, process: TiererProcess, tierer: WatchTierer, poller: BucketPoller) -> None:
         self._process = process
         self._tierer = tierer
         self._poller = poller
-        self._pipeline = tierer.following
+        self._pipeline = tierer.pipeline
 
     def register(self) -> None:
         self._process.health_hooks.append(self._add_health)
         self._process.rpc.register(
             m.OpenWatch.handled_by(self._open),
             m.PollReplicas.handled_by(self._poll_replicas),
-            m.SetTailedPartitions.handled_by(lambda tailed: self._tierer.tailed(tailed.parts)),
+            m.SetTailedPartitions.handled_by(lambda tailed: self._tierer.set_tailed(tailed.parts)),
             m.Copy.handled_by(self._copy),
             m.PlanCopy.handled_by(self._plan_copy),
         )
@@ -40,10 +40,10 @@ class WatchModeHandlers:
     async def _open(self, request: m.OpenWatch, _: Call) -> None:
         """Reply even if the bucket is unreachable, because closed segments must be pinned in the meantime."""
         process, tierer = self._process, self._tierer
-        process.spawn(tierer.follow())
-        process.spawn(tierer.tail(lambda ends: process.rpc.notify(m.EndOffsetsChanged(dict(ends)))))
+        process.spawn(tierer.run_pipeline())
+        process.spawn(tierer.poll_tailed(lambda ends: process.rpc.notify(m.EndOffsetsChanged(dict(ends)))))
         process.tasks.append(opening := asyncio.create_task(self._open_bucket()))
-        await asyncio.wait({opening}, timeout=tierer.state.options.silence_ms / 1000)
+        await asyncio.wait({opening}, timeout=tierer.context.options.startup_timeout_ms / 1000)
         if opening.done():
             opening.result()
         else:
@@ -53,43 +53,47 @@ class WatchModeHandlers:
     async def _open_bucket(self) -> None:
         """Retry until the bucket and the cluster are reachable, then start the poller. Raises StartRefused."""
         tierer, poller = self._tierer, self._poller
-        for delay_s in Backoff(tierer.state.options.retry_ms, _MAX_RETRY_MS).delays_s():
+        for delay_s in Backoff(tierer.context.options.retry_ms, _MAX_RETRY_MS).delays_s():
             try:
-                await tierer.enter()
-                await poller.catch_up()
-                await asyncio.to_thread(try_keys, tierer.leading.survey.catalog, poller.bucket)
-            except (*BUCKET_ERRORS, ClusterSilent) as error:
+                await tierer.join_archive()
+                await poller.initial_scan()
+                await asyncio.to_thread(require_keys_decrypt, tierer.leadership.survey.catalog, poller.bucket)
+            except (*BUCKET_ERRORS, ClusterUnavailable) as error:
                 log.warning("cannot open the archive; retrying", extra={"why": str(error)})
-                tierer.state.claim_status.record_failure(tierer.state.bucket.url, error)
+                tierer.context.claim_status.record_failure(tierer.context.bucket.url, error)
                 await asyncio.sleep(delay_s)
             else:
                 break
-        tierer.state.failures.succeeded(Operation.CLAIM)
+        tierer.context.failures.succeeded(Operation.CLAIM)
         self._process.spawn(poller.run(by_heads=True))
-        self._pipeline.asked.set()
+        self._pipeline.polled.set()
 
     async def _poll_replicas(self, request: m.PollReplicas, _: Call) -> m.ReplicaChanges:
-        return m.ReplicaChanges(*await self._pipeline.telling.news())
+        return m.ReplicaChanges(*await self._pipeline.updates.next_changes())
 
-    async def _plan_copy(self, request: m.PlanCopy, _: Call) -> VerbResult:
-        await self._pipeline.look()
-        return await self._tierer.verbs.plan_copy(roll=request.roll)
+    async def _plan_copy(self, request: m.PlanCopy, _: Call) -> CommandResult:
+        await self._pipeline.run_once()
+        return await self._tierer.commands.plan_copy(roll=request.roll)
 
-    async def _copy(self, request: m.Copy, call: Call) -> VerbResult:
+    async def _copy(self, request: m.Copy, call: Call) -> CommandResult:
         """Rescan the log directories first, so that the command includes segments that have just been closed."""
-        tierer, pipeline, totals = self._tierer, self._pipeline, self._tierer.copying.totals
+        tierer, pipeline, totals = self._tierer, self._pipeline, self._tierer.scheduler.totals
         if not request.wait:
-            await pipeline.look()
-            return await tierer.verbs.copy(wait=False, timeout_ms=request.timeout_ms, report=call.send_progress)
+            await pipeline.run_once()
+            return await tierer.commands.copy(wait=False, timeout_ms=request.timeout_ms, report=call.send_progress)
         segments, size_bytes = totals.segments, totals.bytes
         await pipeline.catch_up()
-        await pipeline.filling.now()
-        result = await tierer.verbs.copy(wait=True, timeout_ms=request.timeout_ms, report=call.send_progress)
-        if result.outcome is Outcome.DONE and pipeline.asking.silence and tierer.keeping.pins.unsure_ends:
-            detail = f"closed segments cannot be uploaded yet: {pipeline.asking.silence}"
+        await pipeline.gap_filler.fill_now()
+        result = await tierer.commands.copy(wait=True, timeout_ms=request.timeout_ms, report=call.send_progress)
+        if result.outcome is Outcome.DONE and pipeline.poller.error and tierer.pin_manager.pins.unconfirmed_ends:
+            detail = f"closed segments cannot be uploaded yet: {pipeline.poller.error}"
             result = replace(result, outcome=Outcome.PINNED, detail=detail)
         return replace(result, segments=totals.segments - segments, bytes=totals.bytes - size_bytes)
 
     def _add_health(self, health: m.Health) -> m.Health:
         pipeline = self._pipeline
-        return replace(health, hindrances=tuple(pipeline.hindrances()), pinned_bytes=pipeline.keeping.only_here_bytes)
+        return replace(
+            health,
+            blocking_conditions=tuple(pipeline.health_problems()),
+            pinned_bytes=pipeline.pin_manager.sole_copy_bytes,
+        )

@@ -19,7 +19,7 @@ from tierd.storage.metadata import parse_partition_metadata
 from tierd.storage.names import DirectoryMark, Mark, SegmentFile, segment_file
 from tierd.tiering.watching.values import Replica, derive_provisional_id
 
-SETTLED_MS = 2_000
+MIN_MTIME_AGE_MS = 2_000
 """A more recent mtime is not trusted, because two changes within one file system clock tick have the same mtime."""
 
 _LONGEST_NAME = 255
@@ -48,7 +48,7 @@ class Replicas:
 
 
 @dataclass(frozen=True, slots=True)
-class Look:
+class ScanResult:
     """The result of a scan, which is also the input of the next one."""
 
     replicas: Replicas = field(default_factory=Replicas)
@@ -56,14 +56,14 @@ class Look:
     """By log directory, then by the path of the partition directory."""
 
 
-def scan(
-    before: Look,
+def scan_log_dirs(
+    before: ScanResult,
     log_dirs: Iterable[Path],
     *,
     wanted: Callable[[str], bool],
     now_ms: int,
     assigned_ids: Mapping[Uuid, Uuid] | None = None,
-) -> Look:
+) -> ScanResult:
     """Scan all partitions of the *wanted* topics. Blocking. *before* is the last result, or an empty one.
 
     *now_ms* is the wall clock, which file times are compared with. *assigned_ids* replace `Replica.local_topic_ids`.
@@ -78,7 +78,7 @@ def scan(
         except OSError as error:
             failed[log_dir] = _describe_error(log_dir, error)
             seen[log_dir] = known
-    return Look(_compare(before.replicas, _identify(seen, assigned_ids), failed), seen)
+    return ScanResult(_compare(before.replicas, _identify(seen, assigned_ids), failed), seen)
 
 
 def _describe_error(log_dir: Path, error: OSError) -> str:
@@ -175,7 +175,7 @@ def _scan_partition_dir(entry: os.DirEntry[str], before: _DirectoryListing | Non
         os.close(folder)
     if before is not None and before.replica == replica:
         replica = before.replica
-    is_mtime_reliable = stat.st_mtime_ns // 1_000_000 < now_ms - SETTLED_MS
+    is_mtime_reliable = stat.st_mtime_ns // 1_000_000 < now_ms - MIN_MTIME_AGE_MS
     return _DirectoryListing((stat.st_ino, stat.st_mtime_ns) if is_mtime_reliable else None, replica)
 
 
@@ -190,7 +190,7 @@ def _replica(path: str, folder: int) -> Replica | None:
         directory=directory,
         removed=directory.name != names.partition_directory(partition),
         bases=tuple(files.bases),
-        leaving=files.expired,
+        expired=files.expired,
         swapped=frozenset(_plain_name(file) for file, keep in files.repairs if keep and file.mark is Mark.SWAP),
         superseded=frozenset(
             _plain_name(file) for file, keep in files.repairs if not keep and _is_replaced(file, files)

@@ -11,40 +11,40 @@ from tierd.base.spans import Span
 from tierd.remote.errors import NotFound
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.lifecycle import CopyState
-from tierd.tiering.state import TierState
-from tierd.tiering.watching.cuts import cut_out, fetch_good_part
-from tierd.tiering.watching.pins import Pins
-from tierd.tiering.watching.taking import Torn
-from tierd.tiering.watching.values import Ends, Replica, Stock
-from tierd.tiering.watching.views import across, in_a_row, view_of
+from tierd.tiering.state import TiererContext
+from tierd.tiering.watching.cuts import download_valid_prefix, extract_range
+from tierd.tiering.watching.pins import PinStore
+from tierd.tiering.watching.taking import DivergedSegment
+from tierd.tiering.watching.values import EndOffsets, PinnedSegments, Replica
+from tierd.tiering.watching.views import build_view, segment_spanning, uploadable_prefix
 
 log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
-class Showing:
+class UploadViewBuilder:
     """Builds the copier's view of a partition during one leader epoch. Event loop only. The view has the pinned
     segments or, if one must be split first, the partial segment."""
 
-    state: TierState
-    pins: Pins
+    state: TiererContext
+    pins: PinStore
     folder: Path
     """Scratch directory for the partial segment."""
     replica: Replica
-    torn: Torn | None
+    diverged: DivergedSegment | None
     """A remote segment whose valid prefix must still be uploaded again."""
     _partial: SegmentView | None = None
     _last_inputs: object = None
     _losses: set[Span] = field(default_factory=set)
     _lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
-    async def view(self, ends: Ends, kafka_start: int, *, compacted: bool) -> PartitionView | None:
+    async def view(self, ends: EndOffsets, kafka_start: int, *, compacted: bool) -> PartitionView | None:
         """Return None if nothing changed. *kafka_start* is the replica's first offset. Raises TierdError, OSError."""
         async with self._lock:
             state, replica = self.state, self.replica
             row, pinned = (
                 state.catalog.partition(replica.id),
-                self.pins.stock(replica.id) or Stock(replica.directory, ()),
+                self.pins.segments(replica.id) or PinnedSegments(replica.directory, ()),
             )
             if row is None or self._last_inputs == (row, pinned, ends, kafka_start):
                 return None
@@ -54,18 +54,18 @@ class Showing:
             held = [
                 *uploadable.spans,
                 *pinned.stable.spans,
-                (pinned.joined_from if pinned.closed else kafka_start, ends.high_watermark + 1),
+                (pinned.contiguous_from if pinned.closed else kafka_start, ends.high_watermark + 1),
             ]
             held_from = min((start for start, stop in held if stop > end), default=end)
             if held_from > end:
                 self._skip_gap(end, held_from)
             self._last_inputs = (row, pinned, ends, kafka_start)
             settings = state.options.topics.resolve(replica.name.topic, adopted=True)
-            view = view_of(replica.name, replica.id, uploadable, ends, settings, log_start)
+            view = build_view(replica.name, replica.id, uploadable, ends, settings, log_start)
             # The cleaner replaces a log and its indexes one by one, so a mismatch proves nothing in a compacted topic.
             return view if compacted else self._add_losses(view, pinned, end)
 
-    def _add_losses(self, view: PartitionView, pinned: Stock, copied_to: int) -> PartitionView:
+    def _add_losses(self, view: PartitionView, pinned: PinnedSegments, copied_to: int) -> PartitionView:
         """Add the proven losses to the view. The head records them, so that `verify` reports a failure."""
         missing = tuple(span for span in pinned.lost if span[1] > copied_to)
         for start, stop in set(missing) - self._losses:
@@ -81,33 +81,39 @@ class Showing:
             "skipping offsets that neither the bucket nor this broker has; uploads continue after them", extra=fields
         )
         self.state.catalog.set_copied_to(self.replica.id, stop)
-        self.state.catalog.touch_head(self.replica.id)
+        self.state.catalog.mark_head_dirty(self.replica.id)
 
-    async def _next_uploadable(self, pinned: Stock, copied_to: int) -> Stock:
+    async def _next_uploadable(self, pinned: PinnedSegments, copied_to: int) -> PinnedSegments:
         if self._partial is not None and self._partial.next_base <= copied_to:
             await self.state.blocking(lambda: shutil.rmtree(self.folder, ignore_errors=True))
             self._partial = None
-        if self._partial is None and (self.torn is not None or across(pinned.stable, copied_to) is not None):
+        if self._partial is None and (
+            self.diverged is not None or segment_spanning(pinned.stable, copied_to) is not None
+        ):
             self._partial = await self.state.blocking(lambda: self._build_partial(pinned, copied_to))
-        return in_a_row(pinned, copied_to) if self._partial is None else Stock(self.folder, (self._partial,))
+        return (
+            uploadable_prefix(pinned, copied_to)
+            if self._partial is None
+            else PinnedSegments(self.folder, (self._partial,))
+        )
 
-    def _build_partial(self, pinned: Stock, copied_to: int) -> SegmentView | None:
+    def _build_partial(self, pinned: PinnedSegments, copied_to: int) -> SegmentView | None:
         """Build the partial segment that must be uploaded first, if one is needed. Blocking."""
-        first, diverged, partial = across(pinned.stable, copied_to), self.torn, None
+        first, diverged, partial = segment_spanning(pinned.stable, copied_to), self.diverged, None
         if first is not None:
-            partial = cut_out(self.pins.disk, pinned.directory, self.folder, first, copied_to, first.next_base)
+            partial = extract_range(self.pins.disk, pinned.directory, self.folder, first, copied_to, first.next_base)
         # otherwise the replica has, or will have, all of it
         elif diverged is not None and self.replica.bases[0] > diverged.segment.base:
             partial = self._download_prefix(diverged)
-        self.torn = None
+        self.diverged = None
         return partial
 
-    def _download_prefix(self, diverged: Torn) -> SegmentView | None:
+    def _download_prefix(self, diverged: DivergedSegment) -> SegmentView | None:
         state, source = self.state, self.replica.directory
         rows = state.catalog.segments(self.replica.id, CopyState.COPY_FINISHED)
         before = next((row.remote for row in rows if row.remote.next_base == diverged.segment.base), None)
         try:
-            return fetch_good_part(
+            return download_valid_prefix(
                 state.bucket, self.pins.disk, source, self.folder, diverged.segment, diverged.stop, before
             )
         except (NotFound, CorruptFile) as error:

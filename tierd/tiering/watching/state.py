@@ -13,15 +13,15 @@ from tierd.remote.heads import Head
 from tierd.remote.manifest import EpochStart
 from tierd.storage.view import PartitionView
 from tierd.tiering.ownership import Ownership
-from tierd.tiering.state import TierState
+from tierd.tiering.state import TiererContext
 
 log = logging.getLogger(__name__)
 
-Stamp = tuple[Uuid, int, int | None, int] | None
+HeadVersion = tuple[Uuid, int, int | None, int] | None
 """Identifies one version of a head. None means that there is no head."""
 
 
-def stamp_of(head: Head | None) -> Stamp:
+def head_version(head: Head | None) -> HeadVersion:
     return None if head is None else (head.incarnation, head.updated_ms, head.copied_to, len(head.entries))
 
 
@@ -30,17 +30,17 @@ class Term:
     """One period in which this tierd owns a partition because the watched broker leads it."""
 
     epoch: int
-    lineage: tuple[EpochStart, ...]
+    epoch_history: tuple[EpochStart, ...]
     """The leader epoch history of the leader's log."""
-    found: Stamp
+    loaded_head: HeadVersion
     """The head from which the catalog was loaded."""
-    noticed: Stamp = None
+    observed_head: HeadVersion = None
     """The last head by another writer that a bucket scan has found."""
 
 
 @dataclass(slots=True)
 class LeaderOwnership(Ownership):
-    context: TierState
+    context: TiererContext
     terms: dict[PartitionId, Term] = field(default_factory=dict)
     """The partitions that the broker leads and that this tierd has acquired."""
 
@@ -58,7 +58,7 @@ class LeaderOwnership(Ownership):
             raise ClaimLost("another tierd has written the partition's head")
         # The old head's epoch history is not merged in: leaders in between may have written no head, so their epochs
         # would be missing.
-        return replace(new, lineage=term.lineage, begun_at=old.begun_at if old else new.log_start)
+        return replace(new, lineage=term.epoch_history, begun_at=old.begun_at if old else new.log_start)
 
     def mark_fenced(self, part: PartitionId, detail: str) -> None:
         """Release the partition. It is acquired again if the broker still leads it."""
@@ -79,11 +79,11 @@ class LeaderOwnership(Ownership):
     def observe_head(self, part: PartitionId, head: Head | None) -> None:
         """Schedule a head write if a scan found another writer's head. The write shows whether the scan was stale."""
         term = self.terms.get(part)
-        if term is not None and self._is_foreign(term, head) and stamp_of(head) != term.noticed:
-            term.noticed = stamp_of(head)
-            self.context.catalog.touch_head(part)
+        if term is not None and self._is_foreign(term, head) and head_version(head) != term.observed_head:
+            term.observed_head = head_version(head)
+            self.context.catalog.mark_head_dirty(part)
 
     def _is_foreign(self, term: Term, head: Head | None) -> bool:
         run = self.context.claim_status.run
         assert run is not None
-        return head is not None and head.incarnation != run.incarnation and stamp_of(head) != term.found
+        return head is not None and head.incarnation != run.incarnation and head_version(head) != term.loaded_head

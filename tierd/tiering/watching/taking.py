@@ -16,9 +16,9 @@ from tierd.remote.heads import Head, read_head
 from tierd.remote.manifest import EpochStart
 from tierd.remote.open import Bucket
 from tierd.tiering.catalog import Catalog
-from tierd.tiering.divergence import differs_at
+from tierd.tiering.divergence import first_divergent_offset
 from tierd.tiering.intake import list_segments
-from tierd.tiering.part_intake import PartIntake
+from tierd.tiering.part_intake import PartitionLoader
 from tierd.tiering.rows import CatalogSegment
 from tierd.tiering.segments import RemoteSegment
 from tierd.tiering.watching.bucket import require_unclaimed
@@ -29,7 +29,7 @@ _END = 2**62
 
 
 @dataclass(frozen=True, slots=True)
-class Torn:
+class DivergedSegment:
     """A remote segment whose records from offset *stop* on were discarded by an election. Earlier ones are valid."""
 
     segment: RemoteSegment
@@ -37,14 +37,14 @@ class Torn:
 
 
 @dataclass(frozen=True, slots=True)
-class Taken:
+class TakeoverResult:
     head: Head | None
     """The head before the takeover, which determines the authoritative older segments."""
-    torn: Torn | None = None
+    diverged: DivergedSegment | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class Taking:
+class LeaderTakeover:
     """*now_ms* returns the bucket server's time. Superseded segments are kept for *keep_ms*. Usable from any thread."""
 
     bucket: Bucket
@@ -52,7 +52,7 @@ class Taking:
     now_ms: Callable[[], int]
     keep_ms: int
 
-    def take(self, name: TopicPartition, part: PartitionId, epoch: int, epochs: Sequence[EpochStart]) -> Taken:
+    def load(self, name: TopicPartition, part: PartitionId, epoch: int, epochs: Sequence[EpochStart]) -> TakeoverResult:
         """Load *part* into the catalog. The broker leads it in *epoch*, and its log has *epochs*.
 
         The caller must then write the head and call `reload`. Raises ClaimLost if another broker has led it in a later
@@ -66,15 +66,17 @@ class Taking:
             )
         if head is None or head.node is None:  # `serve --recover` may have claimed the bucket since startup
             require_unclaimed(self.bucket)
-        self.catalog.forget(part)
-        return Taken(head, self._load_segments(name, part, head, epochs, is_head_corrupt=is_head_corrupt))
+        self.catalog.reset_partition(part)
+        return TakeoverResult(head, self._load_segments(name, part, head, epochs, is_head_corrupt=is_head_corrupt))
 
-    def again(self, name: TopicPartition, part: PartitionId, previous: Taken, epochs: Sequence[EpochStart]) -> Taken:
+    def reload(
+        self, name: TopicPartition, part: PartitionId, previous: TakeoverResult, epochs: Sequence[EpochStart]
+    ) -> TakeoverResult:
         """List again, because the previous leader may have committed a segment while the head was being written."""
         # the remote end offset may have been rewound
         head = None if previous.head is None else replace(previous.head, copied_to=None)
         diverged = self._load_segments(name, part, head, epochs, is_head_corrupt=False)
-        return Taken(previous.head, previous.torn if diverged is None else diverged)
+        return TakeoverResult(previous.head, previous.diverged if diverged is None else diverged)
 
     def _read_head(self, name: TopicPartition, part: PartitionId) -> tuple[Head | None, bool]:
         """Return the head, and whether it is corrupt. If it is, the manifests are used instead."""
@@ -96,27 +98,29 @@ class Taking:
         epochs: Sequence[EpochStart],
         *,
         is_head_corrupt: bool,
-    ) -> Torn | None:
+    ) -> DivergedSegment | None:
         bucket, catalog = self.bucket, self.catalog
         folder = bucket.keys.partition_folder(name.topic, part.topic_id, part.partition)
         listed = list_segments(bucket.store, bucket.keys, folder)
-        found = PartIntake(bucket, catalog, self.now_ms).take(part, listed, head, rotten=is_head_corrupt)
-        catalog.know(part, name.topic)
-        diverges_at = differs_at(epochs, (row.remote for row in found.counting), _END)
-        divergent = [row for row in found.counting if diverges_at is not None and row.remote.next_base > diverges_at]
-        if found.losers or divergent:
-            catalog.deleting(*found.losers, *divergent, due_ms=self.now_ms() + self.keep_ms)
+        found = PartitionLoader(bucket, catalog, self.now_ms).load(part, listed, head, rotten=is_head_corrupt)
+        catalog.ensure_partition(part, name.topic)
+        diverges_at = first_divergent_offset(epochs, (row.remote for row in found.authoritative), _END)
+        divergent = [
+            row for row in found.authoritative if diverges_at is not None and row.remote.next_base > diverges_at
+        ]
+        if found.superseded or divergent:
+            catalog.mark_delete_started(*found.superseded, *divergent, due_ms=self.now_ms() + self.keep_ms)
         if diverges_at is None:
             return None
         return self._rewind(name, part, diverges_at, divergent)
 
     def _rewind(
         self, name: TopicPartition, part: PartitionId, diverges_at: int, divergent: Sequence[CatalogSegment]
-    ) -> Torn | None:
+    ) -> DivergedSegment | None:
         first = divergent[0].remote
         log.warning(
             "an unclean leader election discarded records that are already in the bucket",
             extra={"partition": str(name), "from": diverges_at, "segments": len(divergent)},
         )
         self.catalog.rewind(part, min(first.base, diverges_at))
-        return Torn(first, diverges_at) if first.base < diverges_at else None
+        return DivergedSegment(first, diverges_at) if first.base < diverges_at else None

@@ -6,14 +6,14 @@ from dataclasses import dataclass, field, replace
 
 from tierd.base.ids import PartitionId
 from tierd.storage.view import FollowedPartition
-from tierd.tiering.watching.values import Ends, Replica, Stock, joined_from
+from tierd.tiering.watching.values import EndOffsets, PinnedSegments, Replica, contiguous_start
 
 _MAX_PER_REPLY = 500
 """The maximum number of partitions in one reply."""
 
 
 @dataclass(slots=True)
-class Telling:
+class PartitionUpdates:
     """Tracks the differences between the current replicas and those that the broker process has received."""
 
     _current: dict[PartitionId, FollowedPartition] = field(default_factory=dict)
@@ -21,7 +21,7 @@ class Telling:
     _removed: dict[PartitionId, None] = field(default_factory=dict)
     _has_changes: asyncio.Event = field(default_factory=asyncio.Event)
 
-    def tell(self, partitions: Iterable[FollowedPartition]) -> None:
+    def replace_all(self, partitions: Iterable[FollowedPartition]) -> None:
         current = {partition.id: partition for partition in partitions}
         for part in self._current.keys() - current.keys():
             self._changed.pop(part, None)
@@ -34,13 +34,13 @@ class Telling:
         if self._changed or self._removed:
             self._has_changes.set()
 
-    def moved(self, ends: Mapping[PartitionId, Ends]) -> None:
+    def update_ends(self, ends: Mapping[PartitionId, EndOffsets]) -> None:
         """Apply end offsets that the broker process has already received in another message."""
         for part, offsets in ends.items():
             if part in self._current:
                 self._current[part] = with_ends(self._current[part], offsets)
 
-    async def news(self) -> tuple[tuple[FollowedPartition, ...], tuple[PartitionId, ...], bool]:
+    async def next_changes(self) -> tuple[tuple[FollowedPartition, ...], tuple[PartitionId, ...], bool]:
         """Wait for changes. Return the changed and removed partitions, and whether no more changes are queued."""
         await self._has_changes.wait()
         parts = list(self._changed)[:_MAX_PER_REPLY]
@@ -53,7 +53,9 @@ class Telling:
         return tuple(self._current[part] for part in parts), gone, complete
 
 
-def followed(replica: Replica, pinned: Stock | None, ends: Ends, topic_partitions: int) -> FollowedPartition:
+def describe_replica(
+    replica: Replica, pinned: PinnedSegments | None, ends: EndOffsets, topic_partitions: int
+) -> FollowedPartition:
     """*pinned* extends the replica with segments that Kafka may have deleted."""
     has_assigned_id = replica.kafka_topic_id != replica.id.topic_id
     return FollowedPartition(
@@ -61,7 +63,7 @@ def followed(replica: Replica, pinned: Stock | None, ends: Ends, topic_partition
         id=replica.id,
         topic_partitions=topic_partitions,
         directories=(replica.directory,) if pinned is None else (replica.directory, pinned.directory),
-        start=replica.bases[0] if pinned is None else joined_from(pinned.closed, replica.bases[0]),
+        start=replica.bases[0] if pinned is None else contiguous_start(pinned.closed, replica.bases[0]),
         active_base=replica.bases[-1],
         high_watermark=ends.high_watermark,
         last_stable=ends.last_stable,
@@ -70,7 +72,7 @@ def followed(replica: Replica, pinned: Stock | None, ends: Ends, topic_partition
     )
 
 
-def with_ends(partition: FollowedPartition, ends: Ends) -> FollowedPartition:
+def with_ends(partition: FollowedPartition, ends: EndOffsets) -> FollowedPartition:
     return replace(
         partition, high_watermark=ends.high_watermark, last_stable=ends.last_stable, leader_epoch=ends.leader_epoch
     )

@@ -11,11 +11,11 @@ from typing import NamedTuple
 from tierd.base.clock import Clock
 from tierd.base.ids import TopicPartition
 from tierd.remote.failures import Failure, Operation
-from tierd.tiering.watching.asking import Asking
-from tierd.tiering.watching.assigned_ids import IdResolver
-from tierd.tiering.watching.keeping import Keeping
-from tierd.tiering.watching.known import Known
-from tierd.tiering.watching.leading import Leading
+from tierd.tiering.watching.asking import ClusterPoller
+from tierd.tiering.watching.assigned_ids import TopicIdResolver
+from tierd.tiering.watching.keeping import PinManager
+from tierd.tiering.watching.known import BrokerState
+from tierd.tiering.watching.leading import LeadershipManager
 from tierd.tiering.watching.values import Replica
 
 GRACE_MS = 30_000
@@ -31,11 +31,11 @@ class _Finding(NamedTuple):
 @dataclass(slots=True)
 class UnarchivedPartitions:
     clock: Clock
-    known: Known
-    keeping: Keeping
-    asking: Asking
-    ids: IdResolver
-    leading: Leading
+    broker: BrokerState
+    pin_manager: PinManager
+    poller: ClusterPoller
+    ids: TopicIdResolver
+    leadership: LeadershipManager
     _report_at_ms: dict[TopicPartition, int] = field(default_factory=dict)
     """When the grace period of each partition with a finding ends."""
 
@@ -46,7 +46,7 @@ class UnarchivedPartitions:
             for name, reason, is_transient in self.refresh()
             if not is_transient or self._report_at_ms[name] <= now_ms
         ]
-        return [*self.asking.cluster.list_failures(), *self.keeping.list_failures(), *partitions]
+        return [*self.poller.cluster.list_failures(), *self.pin_manager.list_failures(), *partitions]
 
     def has_unreported(self) -> bool:
         """Whether a partition is not archived but still within its grace period."""
@@ -59,10 +59,10 @@ class UnarchivedPartitions:
 
     def refresh(self) -> list[_Finding]:
         """Return the current findings and start the grace period of new ones."""
-        unconfirmed = self.keeping.pins.unsure_ends
+        unconfirmed = self.pin_manager.pins.unconfirmed_ends
         checked = (
             self._check_replica(item, has_unconfirmed_pins=item.id in unconfirmed)
-            for item in self.known.replicas.values()
+            for item in self.broker.replicas.values()
         )
         findings = [*filter(None, checked), *self._find_missing()]
         deadline_ms = self.clock.monotonic_ms() + GRACE_MS
@@ -70,11 +70,11 @@ class UnarchivedPartitions:
         return findings
 
     def _check_replica(self, replica: Replica, *, has_unconfirmed_pins: bool) -> _Finding | None:
-        if not self.known.is_wanted(replica) or replica.name.topic in self.asking.cluster.denied:
+        if not self.broker.is_wanted(replica) or replica.name.topic in self.poller.cluster.denied:
             return None
-        if self.known.is_in_sync(replica) and not self.ids.is_confirmed(replica):
+        if self.broker.is_in_sync(replica) and not self.ids.is_confirmed(replica):
             return self._check_unconfirmed(replica)
-        if self.known.leads(replica):
+        if self.broker.leads(replica):
             return self._check_led(replica)
         if has_unconfirmed_pins and (reason := self._explain_missing_leader(replica)):
             return _Finding(replica.name, reason, is_transient=True)
@@ -83,32 +83,32 @@ class UnarchivedPartitions:
     def _check_unconfirmed(self, replica: Replica) -> _Finding | None:
         if (error := self.ids.get_error(replica.name.topic)) is not None:
             return _Finding(replica.name, f"cannot resolve the topic id: {error}", is_transient=False)
-        if self.leading.state.held and self.keeping.pins.stock(replica.id) is not None:
+        if self.leadership.context.held and self.pin_manager.pins.segments(replica.id) is not None:
             return _Finding(replica.name, "the topic id is not resolved yet", is_transient=True)
         return None
 
     def _check_led(self, replica: Replica) -> _Finding | None:
-        if (blocker := self.leading.blockers.get(replica.id)) is not None:
+        if (blocker := self.leadership.blockers.get(replica.id)) is not None:
             return _Finding(replica.name, blocker.reason, blocker.is_transient)
-        view = self.leading.state.views.get(replica.id)
+        view = self.leadership.context.views.get(replica.id)
         if view is not None and view.lost:
             offsets = ", ".join(f"{start} to {stop - 1}" for start, stop in view.lost)
             reason = f"offsets {offsets} are missing from {replica.directory}, although its indexes mention them"
             return _Finding(replica.name, reason, is_transient=False)
-        if view is not None or self.keeping.pins.stock(replica.id) is None:
+        if view is not None or self.pin_manager.pins.segments(replica.id) is None:
             return None
-        if not self.leading.state.held:
+        if not self.leadership.context.held:
             return None  # reported once for the whole bucket
-        if replica.id in self.asking.book.known:
+        if replica.id in self.poller.end_offsets.by_partition:
             return _Finding(replica.name, "this instance has not taken over the partition yet", is_transient=True)
         reason = "the broker has not reported its end offsets and leader epoch, which requires Kafka 2.1 or later"
-        return _Finding(replica.name, self.asking.silence or reason, is_transient=True)
+        return _Finding(replica.name, self.poller.error or reason, is_transient=True)
 
     def _explain_missing_leader(self, replica: Replica) -> str | None:
         """Why no instance is known to archive the replica's closed segments. None if another broker leads it."""
-        if self.asking.silence is not None:
-            return self.asking.silence
-        placement = self.known.get_placement(replica)
+        if self.poller.error is not None:
+            return self.poller.error
+        placement = self.broker.get_placement(replica)
         if placement is None:
             return (
                 f"{replica.directory} has closed segments, but the cluster does not list this partition;"
@@ -118,14 +118,14 @@ class UnarchivedPartitions:
 
     def _find_missing(self) -> Iterator[_Finding]:
         """Partitions that the broker leads and for which the scan found no usable directory."""
-        replicas = self.known.look.replicas
-        led = self.asking.cluster.led_by.get(self.known.node, frozenset())
-        if replicas.failed or self.keeping.log_dirs.left_out or self.asking.silence:
+        replicas = self.broker.last_scan.replicas
+        led = self.poller.cluster.led_by.get(self.broker.node, frozenset())
+        if replicas.failed or self.pin_manager.log_dirs.unusable or self.poller.error:
             return  # the cause is reported already, or the leaders are out of date
-        found = {replica.name for replica in replicas.by_id.values() if self.known.get_placement(replica) is not None}
+        found = {replica.name for replica in replicas.by_id.values() if self.broker.get_placement(replica) is not None}
         for name in sorted(led - found):
-            topic = self.known.topics.get(name.topic)
-            is_excluded = topic is not None and topic.compacted and not self.known.compacted_too
-            if self.known.wants(name.topic) and not is_excluded and name.topic not in self.asking.cluster.denied:
+            topic = self.broker.topics.get(name.topic)
+            is_excluded = topic is not None and topic.compacted and not self.broker.include_compacted
+            if self.broker.wants(name.topic) and not is_excluded and name.topic not in self.poller.cluster.denied:
                 reason = "this broker leads it, but no watched log directory has its log; check watch.log.dirs"
                 yield _Finding(name, reason, is_transient=True)

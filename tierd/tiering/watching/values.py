@@ -25,7 +25,7 @@ class Replica:
     directory: Path
     bases: tuple[int, ...]
     """The ascending base offsets of its `.log` files. Never empty; the last one is the active segment."""
-    leaving: tuple[int, ...] = ()
+    expired: tuple[int, ...] = ()
     """The ascending base offsets of earlier segments that Kafka has renamed to `.deleted` and will soon delete."""
     removed: bool = False
     """Whether Kafka has renamed the directory and no longer serves it."""
@@ -74,29 +74,31 @@ def derive_provisional_id(identity: DirectoryIdentity) -> Uuid:
 
 
 @dataclass(frozen=True)
-class Stock:
+class PinnedSegments:
     """The closed segments of one partition that are kept until the bucket has them, in offset order."""
 
     directory: Path
     """The folder that has their files, under Kafka's names."""
     closed: tuple[SegmentView, ...]
-    unsure: frozenset[int] = frozenset()
+    unconfirmed: frozenset[int] = frozenset()
     """The base offsets of the segments not known to be below the last stable offset. They may still be truncated."""
-    joined_from: int = 0
+    contiguous_from: int = 0
     """From here on, the segments are contiguous with Kafka's log. Unconfirmed segments below it stay unconfirmed."""
     lost: tuple[Span, ...] = ()
     """Offsets within these segments whose records are missing although Kafka's index files mention them."""
 
     @cached_property
-    def stable(self) -> "Stock":
-        return Stock(self.directory, tuple(segment for segment in self.closed if segment.base not in self.unsure))
+    def stable(self) -> "PinnedSegments":
+        return PinnedSegments(
+            self.directory, tuple(segment for segment in self.closed if segment.base not in self.unconfirmed)
+        )
 
     @property
     def spans(self) -> list[Span]:
         return [(segment.base, segment.next_base) for segment in self.closed]
 
 
-def joined_from(closed: Sequence[SegmentView], start: int) -> int:
+def contiguous_start(closed: Sequence[SegmentView], start: int) -> int:
     """Return the base offset of the contiguous run of *closed* segments that ends exactly at *start*."""
     for segment in reversed(closed):
         if segment.next_base == start:
@@ -105,7 +107,7 @@ def joined_from(closed: Sequence[SegmentView], start: int) -> int:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Ends:
+class EndOffsets:
     """The offsets up to which a partition may be read and uploaded, as reported by its leader."""
 
     high_watermark: int

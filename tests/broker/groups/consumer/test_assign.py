@@ -4,9 +4,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tierd.base.ids import Uuid
-from tierd.broker.groups.consumer.assign import assign, assignor_of
-from tierd.broker.groups.consumer.model import ConsumerMember, Places
-from tierd.broker.groups.ports import Layout
+from tierd.broker.groups.consumer.assign import assign, select_assignor
+from tierd.broker.groups.consumer.model import ConsumerMember, PartitionSet
+from tierd.broker.groups.ports import TopicLayout
 
 IDS = {f"t{n}": Uuid(bytes([n + 1]) * 16) for n in range(4)}
 
@@ -19,11 +19,11 @@ def members(**topics: str) -> dict[str, ConsumerMember]:
     }
 
 
-def layouts(**partitions: int) -> dict[str, Layout]:
-    return {topic: Layout(IDS[topic], count) for topic, count in partitions.items()}
+def layouts(**partitions: int) -> dict[str, TopicLayout]:
+    return {topic: TopicLayout(IDS[topic], count) for topic, count in partitions.items()}
 
 
-def counts(assignment: dict[str, Places]) -> dict[str, int]:
+def counts(assignment: dict[str, PartitionSet]) -> dict[str, int]:
     return {member: len(places) for member, places in assignment.items()}
 
 
@@ -96,14 +96,14 @@ def test_the_assignor_that_most_want_is_taken() -> None:
     def wanting(*names: str | None) -> dict[str, ConsumerMember]:
         return {str(n): ConsumerMember(id=str(n), assignor=name) for n, name in enumerate(names)}
 
-    assert assignor_of({}) == "uniform"
-    assert assignor_of(wanting(None, None)) == "uniform"
-    assert assignor_of(wanting("range", None, None)) == "range"
-    assert assignor_of(wanting("range", "uniform", "range")) == "range"
+    assert select_assignor({}) == "uniform"
+    assert select_assignor(wanting(None, None)) == "uniform"
+    assert select_assignor(wanting("range", None, None)) == "range"
+    assert select_assignor(wanting("range", "uniform", "range")) == "range"
 
 
 def test_a_thousand_members_and_ten_thousand_partitions() -> None:
-    known = {"t0": Layout(IDS["t0"], 10_000)}
+    known = {"t0": TopicLayout(IDS["t0"], 10_000)}
     group = members(**{f"m{n:04}": "0" for n in range(1_000)})
     found = assign(group, {}, known.get)
     assert set(counts(found).values()) == {10}

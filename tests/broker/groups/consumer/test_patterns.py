@@ -6,7 +6,7 @@ from broker.groups.consumer.member import Consumer, shown
 from broker.groups.fake_log import FakeTopics
 from broker.groups.rig import Rig, run
 from tierd.base.ids import Uuid
-from tierd.broker.groups.consumer.patterns import Patterns
+from tierd.broker.groups.consumer.patterns import RegexMatchCache
 from tierd.broker.pattern import Pattern
 from tierd.wire.errors import ErrorCode
 
@@ -20,16 +20,16 @@ def everything(topic: str) -> bool:
 def test_whole_names_match_as_far_as_one_sees_them() -> None:
     topics = FakeTopics()
     topics.ids |= {name: Uuid(bytes([number]) * 16) for number, name in enumerate(("orders", "orders-v2", "t"), 3)}
-    patterns = Patterns(topics)
-    matching = patterns.matching(everything)
+    patterns = RegexMatchCache(topics)
+    matching = patterns.resolver(everything)
     assert matching("orders") == {"orders"}
     assert matching(".*(?:orders|t1).*") == {"orders", "orders-v2", "t1"}
-    assert patterns.matching(lambda topic: topic != "t2")("t.?") == {"t", "t1"}
+    assert patterns.resolver(lambda topic: topic != "t2")("t.?") == {"t", "t1"}
     assert matching("(?=t)t") == frozenset(), "another broker may have let it in"
     del topics.ids["orders"]
     topics.ids["t3"] = Uuid(b"3" * 16)
-    assert patterns.matching(everything)("orders") == frozenset()
-    assert patterns.matching(everything)("t.?") == {"t", "t1", "t2", "t3"}
+    assert patterns.resolver(everything)("orders") == frozenset()
+    assert patterns.resolver(everything)("t.?") == {"t", "t1", "t2", "t3"}
 
 
 def test_names_are_matched_once_however_many_patterns_and_looks_there_are(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -43,14 +43,14 @@ def test_names_are_matched_once_however_many_patterns_and_looks_there_are(monkey
 
     monkeypatch.setattr("tierd.broker.groups.consumer.patterns.Pattern", Counted)
     topics = FakeTopics()
-    patterns = Patterns(topics)
+    patterns = RegexMatchCache(topics)
     for _ in range(3):
-        matching = patterns.matching(everything)
+        matching = patterns.resolver(everything)
         for number in range(1000):
             matching(f"t{number}")
     assert len(matched) == 1000 * len(topics.names())
     topics.ids["t999"] = Uuid(b"n" * 16)
-    assert patterns.matching(everything)("t999") == {"t999"}
+    assert patterns.resolver(everything)("t999") == {"t999"}
     assert len(matched) == 1000 * (len(topics.names()) - 1) + 1
 
 

@@ -5,10 +5,17 @@ import random
 import pytest
 
 from tierd.base.ids import Uuid
-from tierd.broker.groups.consumer.model import JOINING, NOTHING, Beat, ConsumerState, Places, Refused
-from tierd.broker.groups.consumer.records import ConsumerReplay, difference
-from tierd.broker.groups.consumer.rules import beaten, left, without
-from tierd.broker.groups.ports import Layout
+from tierd.broker.groups.consumer.model import (
+    JOINING,
+    NO_PARTITIONS,
+    ConsumerGroupError,
+    ConsumerState,
+    Heartbeat,
+    PartitionSet,
+)
+from tierd.broker.groups.consumer.records import ConsumerReplay, diff_records
+from tierd.broker.groups.consumer.rules import apply_heartbeat, apply_leave, remove_members
+from tierd.broker.groups.ports import TopicLayout
 from tierd.wire.errors import ErrorCode
 
 TOPICS = ("t0", "t1", "t2")
@@ -26,20 +33,20 @@ class World:
         self.random = random.Random(seed)
         self.state = ConsumerState()
         self.partitions = {"t0": 4, "t1": 7}
-        self.reading: dict[str, Places] = {}
+        self.reading: dict[str, PartitionSet] = {}
         self.epochs: dict[str, int] = {}
         self.subscribed: dict[str, frozenset[str]] = {}
         self.replay = ConsumerReplay()
         self.refusals: set[ErrorCode] = set()
         self._count = 0
 
-    def layout(self, topic: str) -> Layout | None:
+    def layout(self, topic: str) -> TopicLayout | None:
         count = self.partitions.get(topic)
-        return None if count is None else Layout(Uuid(topic.encode().ljust(16, b".")), count)
+        return None if count is None else TopicLayout(Uuid(topic.encode().ljust(16, b".")), count)
 
     def become(self, state: ConsumerState) -> None:
-        for key, value in difference("g", self.state, state):
-            self.replay.take(key, value, "log")
+        for key, value in diff_records("g", self.state, state):
+            self.replay.apply(key, value, "log")
         self.state = state
         assert self.replay.groups["g"] == state, "a reader of the log sees the same"
 
@@ -47,13 +54,13 @@ class World:
         """The member says what it reads, then does what it is told, giving up before taking."""
         epoch = self.epochs[member_id]
         topics = self.subscribed[member_id] if epoch == JOINING else None
-        owned = NOTHING if epoch == JOINING else self.reading[member_id]
-        asked = Beat(member_id=member_id, epoch=epoch, topics=topics, owned=owned, rebalance_timeout_ms=1000)
+        owned = NO_PARTITIONS if epoch == JOINING else self.reading[member_id]
+        asked = Heartbeat(member_id=member_id, epoch=epoch, topics=topics, owned=owned, rebalance_timeout_ms=1000)
         try:
-            self.become(beaten(self.state, asked, self.layout, nothing, max_members=100, refresh=True))
-        except Refused as error:
+            self.become(apply_heartbeat(self.state, asked, self.layout, nothing, max_members=100, refresh=True))
+        except ConsumerGroupError as error:
             self.refusals.add(error.code)
-            self.reading[member_id], self.epochs[member_id] = NOTHING, JOINING
+            self.reading[member_id], self.epochs[member_id] = NO_PARTITIONS, JOINING
             return
         if not lose_answer:
             member = self.state.members[member_id]
@@ -68,14 +75,14 @@ class World:
     def join(self) -> None:
         self._count += 1
         member_id = f"m{self._count}"
-        self.reading[member_id], self.epochs[member_id] = NOTHING, JOINING
+        self.reading[member_id], self.epochs[member_id] = NO_PARTITIONS, JOINING
         self.subscribed[member_id] = frozenset(self.random.sample(TOPICS, self.random.randint(1, 3)))
         self.beat(member_id)
 
     def leave(self, member_id: str) -> None:
-        self.reading[member_id] = NOTHING
+        self.reading[member_id] = NO_PARTITIONS
         if member_id in self.state.members:
-            self.become(left(self.state, Beat(member_id=member_id, epoch=-1)))
+            self.become(apply_leave(self.state, Heartbeat(member_id=member_id, epoch=-1)))
         self.forget(member_id)
 
     def forget(self, member_id: str) -> None:
@@ -91,8 +98,8 @@ class World:
         elif what < 0.12:
             member_id = self.random.choice(known)
             if member_id in self.state.members:
-                self.become(without(self.state, {member_id}))  # its session is over; it stops reading by itself
-                self.reading[member_id] = NOTHING
+                self.become(remove_members(self.state, {member_id}))  # its session is over; it stops reading by itself
+                self.reading[member_id] = NO_PARTITIONS
         elif what < 0.15:
             topic = self.random.choice(TOPICS)
             self.partitions[topic] = self.partitions.get(topic, 0) + self.random.randint(1, 3)

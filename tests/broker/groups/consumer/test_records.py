@@ -11,7 +11,7 @@ from kit import kafka
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
 from tierd.broker.groups.consumer.model import ConsumerMember, ConsumerState, MemberState
-from tierd.broker.groups.consumer.records import ConsumerReplay, difference
+from tierd.broker.groups.consumer.records import ConsumerReplay, diff_records
 from tierd.storage.batch import encode_batch
 from tierd.storage.records import Record
 
@@ -46,15 +46,15 @@ STATE = ConsumerState(
 def read(rows: Any) -> dict[str, ConsumerState]:
     replay = ConsumerReplay()
     for key, value in rows:
-        replay.take(key, value, "log")
+        replay.apply(key, value, "log")
     return replay.groups
 
 
 def test_what_is_written_is_read() -> None:
-    rows = list(difference("g", None, STATE))
+    rows = list(diff_records("g", None, STATE))
     assert read(rows) == {"g": STATE}
-    assert list(difference("g", STATE, STATE)) == []
-    rows += difference("g", STATE, None)
+    assert list(diff_records("g", STATE, STATE)) == []
+    rows += diff_records("g", STATE, None)
     assert read(rows) == {}
     left = {key: value for key, value in rows}  # as compaction leaves them
     assert set(left.values()) == {None}
@@ -62,7 +62,7 @@ def test_what_is_written_is_read() -> None:
 
 
 def test_every_cut_is_refused() -> None:
-    for key, value in difference("g", None, STATE):
+    for key, value in diff_records("g", None, STATE):
         assert value is not None
         for stop in range(len(value)):
             with pytest.raises(CorruptFile):
@@ -80,7 +80,7 @@ def test_other_kinds_are_read_past() -> None:
 
 @pytest.mark.kafka
 def test_kafka_reads_the_same(tmp_path: Path) -> None:
-    rows = list(difference("g", None, STATE))
+    rows = list(diff_records("g", None, STATE))
     batch = encode_batch([Record(n, 1, key, value) for n, (key, value) in enumerate(rows)], base_sequence=0)
     log = tmp_path / "__consumer_offsets-0" / f"{0:020d}.log"
     log.parent.mkdir()

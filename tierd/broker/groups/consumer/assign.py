@@ -5,31 +5,37 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from tierd.broker.groups.consumer.model import NOTHING, ConsumerMember, Layouts, Place, Places
+from tierd.broker.groups.consumer.model import (
+    NO_PARTITIONS,
+    ConsumerMember,
+    LayoutLookup,
+    PartitionSet,
+    TopicIdPartition,
+)
 
 Members = Mapping[str, ConsumerMember]
-Assignment = dict[str, Places]
-Draft = dict[str, set[Place]]
-Subscribers = Mapping[tuple[Place, ...], list[str]]
+Assignment = dict[str, PartitionSet]
+Draft = dict[str, set[TopicIdPartition]]
+Subscribers = Mapping[tuple[TopicIdPartition, ...], list[str]]
 """For each topic, maps the tuple of its partitions to the ids of the members that subscribe to it."""
 
 
-def assignor_of(members: Members) -> str:
+def select_assignor(members: Members) -> str:
     """Return the assignor that most members request. Ties are broken alphabetically."""
     named = sorted(member.assignor for member in members.values() if member.assignor)
     return Counter(named).most_common(1)[0][0] if named else DEFAULT
 
 
-def assign(members: Members, previous: Mapping[str, Places], layouts: Layouts) -> Assignment:
+def assign(members: Members, previous: Mapping[str, PartitionSet], layouts: LayoutLookup) -> Assignment:
     """Compute the target assignment. *previous* is the last one."""
-    assignment = ASSIGNORS[assignor_of(members)](members, previous, _subscribers(members, layouts))
+    assignment = ASSIGNORS[select_assignor(members)](members, previous, _subscribers(members, layouts))
     return {member_id: frozenset(tps) for member_id, tps in assignment.items()}
 
 
-def _subscribers(members: Members, layouts: Layouts) -> Subscribers:
+def _subscribers(members: Members, layouts: LayoutLookup) -> Subscribers:
     topics: dict[str, list[str]] = {}
     for member_id in sorted(members):
-        for topic in members[member_id].reads:
+        for topic in members[member_id].subscribed:
             topics.setdefault(topic, []).append(member_id)
     by_topic = {}
     for topic in sorted(topics):
@@ -39,9 +45,9 @@ def _subscribers(members: Members, layouts: Layouts) -> Subscribers:
     return by_topic
 
 
-def _uniform(members: Members, previous: Mapping[str, Places], subscribers: Subscribers) -> Draft:
+def _uniform(members: Members, previous: Mapping[str, PartitionSet], subscribers: Subscribers) -> Draft:
     """Balance the partitions as evenly as the subscriptions allow, and otherwise keep the previous assignment."""
-    homogeneous = len({member.reads for member in members.values()}) <= 1
+    homogeneous = len({member.subscribed for member in members.values()}) <= 1
     assignment = (
         _keep_shares(members, previous, subscribers)
         if homogeneous
@@ -58,13 +64,13 @@ def _uniform(members: Members, previous: Mapping[str, Places], subscribers: Subs
     return assignment
 
 
-def _keep_shares(members: Members, previous: Mapping[str, Places], subscribers: Subscribers) -> Draft:
+def _keep_shares(members: Members, previous: Mapping[str, PartitionSet], subscribers: Subscribers) -> Draft:
     """When all subscriptions are equal, let each member keep its previous partitions up to its even share."""
     all_partitions = {tp for tps in subscribers for tp in tps}
     share, extra = divmod(len(all_partitions), max(len(members), 1))
     assignment: Draft = {}
     for member_id in sorted(members):
-        owned = sorted(previous.get(member_id, NOTHING) & all_partitions)
+        owned = sorted(previous.get(member_id, NO_PARTITIONS) & all_partitions)
         if extra and len(owned) > share:
             extra -= 1
             assignment[member_id] = set(owned[: share + 1])
@@ -73,16 +79,16 @@ def _keep_shares(members: Members, previous: Mapping[str, Places], subscribers: 
     return assignment
 
 
-def _keep_subscribed(members: Members, previous: Mapping[str, Places], subscribers: Subscribers) -> Draft:
+def _keep_subscribed(members: Members, previous: Mapping[str, PartitionSet], subscribers: Subscribers) -> Draft:
     assignment: Draft = {member_id: set() for member_id in sorted(members)}
     for tps, eligible in subscribers.items():
         topic = frozenset(tps)
         for member_id in eligible:
-            assignment[member_id] |= previous.get(member_id, NOTHING) & topic
+            assignment[member_id] |= previous.get(member_id, NO_PARTITIONS) & topic
     return assignment
 
 
-def _distribute(free: list[Place], eligible: list[str], assignment: Draft) -> None:
+def _distribute(free: list[TopicIdPartition], eligible: list[str], assignment: Draft) -> None:
     """Assign each free partition to the subscriber that has the fewest."""
     loads = [(len(assignment[member_id]), member_id) for member_id in eligible] if free else []
     heapq.heapify(loads)
@@ -92,7 +98,7 @@ def _distribute(free: list[Place], eligible: list[str], assignment: Draft) -> No
         heapq.heapreplace(loads, (load + 1, member_id))
 
 
-def _even_out(topic: Places, eligible: list[str], assignment: Draft) -> bool:
+def _even_out(topic: PartitionSet, eligible: list[str], assignment: Draft) -> bool:
     """Move a topic's partitions from the most to the least loaded subscriber until within one. Return if any moved."""
     changed = False
     while holders := [member_id for member_id in eligible if not topic.isdisjoint(assignment[member_id])]:
@@ -107,7 +113,7 @@ def _even_out(topic: Places, eligible: list[str], assignment: Draft) -> bool:
     return changed
 
 
-def _by_range(members: Members, previous: Mapping[str, Places], subscribers: Subscribers) -> Draft:
+def _by_range(members: Members, previous: Mapping[str, PartitionSet], subscribers: Subscribers) -> Draft:
     """Split each topic into one contiguous range of partitions per subscriber, ordering static members first."""
 
     def rank(member_id: str) -> tuple[bool, str]:
@@ -126,7 +132,7 @@ def _by_range(members: Members, previous: Mapping[str, Places], subscribers: Sub
 
 
 DEFAULT: Final = "uniform"
-ASSIGNORS: Final[Mapping[str, Callable[[Members, Mapping[str, Places], Subscribers], Draft]]] = {
+ASSIGNORS: Final[Mapping[str, Callable[[Members, Mapping[str, PartitionSet], Subscribers], Draft]]] = {
     "uniform": _uniform,
     "range": _by_range,
 }

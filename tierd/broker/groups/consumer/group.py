@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 
-from tierd.broker.groups.consumer.model import ConsumerState, MemberState, Place, Places
+from tierd.broker.groups.consumer.model import ConsumerState, MemberState, PartitionSet, TopicIdPartition
 from tierd.wire.errors import ErrorCode
 
 _MEMBER_EPOCH_VERSION = 9
@@ -17,7 +17,9 @@ def held_bytes(state: ConsumerState) -> int:
     """Estimate the memory usage of a group in *state*."""
     members, target = state.members.values(), state.target.values()
     partitions = sum(len(member.assigned) + len(member.revoking) for member in members) + sum(map(len, target))
-    topics = sum(_TOPIC_BYTES + len(topic) for member in members for topic in (*member.reads, member.pattern or ""))
+    topics = sum(
+        _TOPIC_BYTES + len(topic) for member in members for topic in (*member.subscribed, member.pattern or "")
+    )
     protocols = sum(
         _TOPIC_BYTES + len(name) + len(metadata)
         for member in members
@@ -36,18 +38,18 @@ class ConsumerGroup:
         self.state = state
         self.emptied_ms = wall_ms
         """Wall-clock time at which the last member left or, if later, the group was loaded."""
-        self.looked_ms: int | None = None
+        self.refreshed_ms: int | None = None
         """When the group last checked its subscribed topics for changes."""
         self.counted_bytes = 0
         """The bytes that `GroupMemory` currently charges to this group."""
-        self.armed_ms: int | None = None
+        self.scheduled_ms: int | None = None
         """The time for which the next call of `expired_members` is scheduled."""
         self._measured: tuple[ConsumerState, int] | None = None
         self._session_ms = session_ms
         self.wake_ms: int | None = None
         """The latest time to call `expired_members`. It may be early, because heartbeats extend deadlines."""
         self._deadlines = {member_id: now_ms + self._session_timeout_ms(member_id) for member_id in state.members}
-        self._revoke_by: dict[str, tuple[int, Places]] = {}
+        self._revoke_by: dict[str, tuple[int, PartitionSet]] = {}
         """The deadline and the partitions of each member that must revoke some."""
         self._join_by: dict[str, int] = {}
         """The deadline of each classic member that must rejoin."""
@@ -64,7 +66,7 @@ class ConsumerGroup:
             self.wake_ms = deadline_ms
         return deadline_ms
 
-    def become(self, state: ConsumerState, now_ms: int, wall_ms: int, *, sender: str | None = None) -> None:
+    def set_state(self, state: ConsumerState, now_ms: int, wall_ms: int, *, sender: str | None = None) -> None:
         """Install a state that has been persisted. *sender* is the member whose heartbeat produced it."""
         if self.state.members and not state.members:
             self.emptied_ms = wall_ms
@@ -75,13 +77,13 @@ class ConsumerGroup:
             self._join_by.pop(member_id, None)
         if sender is not None and sender in state.members:
             self._join_by.pop(sender, None)
-            self.hear(sender, now_ms)
+            self.renew_session(sender, now_ms)
             self._track_revocation(sender, now_ms)
 
-    def hear(self, member_id: str, now_ms: int) -> None:
+    def renew_session(self, member_id: str, now_ms: int) -> None:
         self._deadlines[member_id] = self._wake_by(now_ms + self._session_timeout_ms(member_id))
 
-    def call_back(self, member_id: str, now_ms: int) -> None:
+    def require_rejoin(self, member_id: str, now_ms: int) -> None:
         """Start the rebalance timeout within which a classic member must rejoin, unless it is already running."""
         if member_id not in self._join_by:
             wait_ms = max(self.state.members[member_id].rebalance_timeout_ms, 0)
@@ -98,7 +100,7 @@ class ConsumerGroup:
         elif self._revoke_by.get(member_id, (0, None))[1] != member.revoking:
             self._revoke_by[member_id] = self._wake_by(now_ms + max(member.rebalance_timeout_ms, 0)), member.revoking
 
-    def overdue(self, now_ms: int) -> set[str]:
+    def expired_members(self, now_ms: int) -> set[str]:
         """Return the members whose session expired or that missed a deadline to revoke partitions or rejoin."""
         self._set_wake()
         expired = {member_id for member_id, time in self._deadlines.items() if time <= now_ms}
@@ -114,7 +116,9 @@ class ConsumerGroup:
             self._measured = state, held_bytes(state)
         return self._measured[1] - self.counted_bytes
 
-    def may_commit(self, member_id: str, epoch: int, version: int, partitions: Iterable[Place]) -> ErrorCode:
+    def validate_commit(
+        self, member_id: str, epoch: int, version: int, partitions: Iterable[TopicIdPartition]
+    ) -> ErrorCode:
         """Check that the member may commit offsets for *partitions* with this version of OffsetCommit.
 
         An older epoch is accepted for partitions owned since that epoch: the commit raced with a heartbeat response.
@@ -129,18 +133,18 @@ class ConsumerGroup:
             return ErrorCode.NONE
         return error
 
-    def _has_owned_since(self, member_id: str, epoch: int, partitions: Iterable[Place]) -> bool:
+    def _has_owned_since(self, member_id: str, epoch: int, partitions: Iterable[TopicIdPartition]) -> bool:
         member = self.state.members[member_id]
         return 0 < epoch < member.epoch and all(member.since.get(tp, member.epoch) <= epoch for tp in partitions)
 
-    def may_commit_in_transaction(self, member_id: str, epoch: int) -> ErrorCode:
+    def validate_txn_commit(self, member_id: str, epoch: int) -> ErrorCode:
         """Check a TxnOffsetCommit. Its older versions carry no member id and are always accepted."""
         if epoch < 0 and not member_id:
             return ErrorCode.NONE
         error = self._check_epoch(member_id, epoch)
         return ErrorCode.ILLEGAL_GENERATION if error is ErrorCode.STALE_MEMBER_EPOCH else error
 
-    def may_fetch(self, member_id: str | None, epoch: int) -> ErrorCode:
+    def validate_fetch(self, member_id: str | None, epoch: int) -> ErrorCode:
         """Check that the member may fetch offsets. A request without a member id is always accepted."""
         return ErrorCode.NONE if member_id is None and epoch < 0 else self._check_epoch(member_id or "", epoch)
 
@@ -151,6 +155,6 @@ class ConsumerGroup:
         stale = ErrorCode.STALE_MEMBER_EPOCH if member.classic is None else ErrorCode.ILLEGAL_GENERATION
         return ErrorCode.NONE if epoch == member.epoch else stale
 
-    def reads(self, topic: str) -> bool:
+    def is_subscribed(self, topic: str) -> bool:
         """Return whether any member subscribes to *topic*."""
-        return any(topic in member.reads for member in self.state.members.values())
+        return any(topic in member.subscribed for member in self.state.members.values())

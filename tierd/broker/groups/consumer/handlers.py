@@ -6,16 +6,25 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from tierd.base.ids import Uuid
-from tierd.broker.groups.consumer.assign import assignor_of
+from tierd.broker.groups.consumer.assign import select_assignor
 from tierd.broker.groups.consumer.group import ConsumerGroup
-from tierd.broker.groups.consumer.groups import ConsumerGroups
-from tierd.broker.groups.consumer.model import AWAY, JOINING, LEAVING, NOTHING, Beat, ConsumerMember, Places, Refused
+from tierd.broker.groups.consumer.groups import ConsumerGroupManager
+from tierd.broker.groups.consumer.model import (
+    JOINING,
+    LEAVING,
+    NO_PARTITIONS,
+    STATIC_LEAVE,
+    ConsumerGroupError,
+    ConsumerMember,
+    Heartbeat,
+    PartitionSet,
+)
 from tierd.broker.groups.consumer.patterns import check_pattern
-from tierd.broker.groups.coordinator import Coordinator
-from tierd.broker.groups.errors import NotReady
-from tierd.broker.groups.ports import Fields, Handler, Topics
-from tierd.broker.operations import GROUP_OPERATIONS, NOT_ASKED
-from tierd.broker.turns import in_turns
+from tierd.broker.groups.coordinator import GroupCoordinator
+from tierd.broker.groups.errors import CoordinatorNotAvailable
+from tierd.broker.groups.ports import Fields, Handler, TopicLookup
+from tierd.broker.operations import GROUP_OPERATIONS, OPERATIONS_OMITTED
+from tierd.broker.turns import iter_yielding
 from tierd.wire.api import ApiKey
 from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader
@@ -30,14 +39,14 @@ _YIELD_EVERY: Final = 50
 """Groups processed before yielding to the event loop."""
 
 
-class ConsumerHandlers:
+class ConsumerGroupHandlers:
     """Each method takes a decoded request of any supported version and returns the fields of its response."""
 
     def __init__(
         self,
-        coordinator: Coordinator,
-        groups: ConsumerGroups,
-        topics: Topics,
+        coordinator: GroupCoordinator,
+        groups: ConsumerGroupManager,
+        topics: TopicLookup,
         *,
         new_id: Callable[[], str] = lambda: str(Uuid(uuid.uuid4().bytes)),
         sees: Callable[[RequestHeader], Callable[[str], bool]] = lambda header: lambda topic: True,
@@ -57,15 +66,15 @@ class ConsumerHandlers:
         try:
             _validate(request, header.version)
             member_id = request.member_id or self._new_id()
-            result = await self._groups.beat(
+            result = await self._groups.heartbeat(
                 request.group_id, _to_heartbeat(header, request, member_id), self._topic_filter(header)
             )
-        except Refused as error:
+        except ConsumerGroupError as error:
             log.debug("heartbeat rejected", extra={"group": request.group_id, "why": str(error)})
             return {"error_code": error.code, "error_message": str(error)}
         if result is None:
             return {"error_code": ErrorCode.NONE, "member_id": member_id, "member_epoch": request.member_epoch}
-        send_assignment = result.moved or request.member_epoch == JOINING or _is_full(request)
+        send_assignment = result.reassigned or request.member_epoch == JOINING or _is_full(request)
         return {
             "error_code": ErrorCode.NONE,
             "member_id": member_id,
@@ -75,22 +84,25 @@ class ConsumerHandlers:
         }
 
     async def describe(self, header: RequestHeader, request: Any) -> Fields:
-        operations = GROUP_OPERATIONS if request.include_authorized_operations else NOT_ASKED
+        operations = GROUP_OPERATIONS if request.include_authorized_operations else OPERATIONS_OMITTED
         rows = [
-            await self._describe_group(name) async for name in in_turns(dict.fromkeys(request.group_ids), _YIELD_EVERY)
+            await self._describe_group(name)
+            async for name in iter_yielding(dict.fromkeys(request.group_ids), _YIELD_EVERY)
         ]
-        groups = [{**row, "authorized_operations": NOT_ASKED if row["error_code"] else operations} for row in rows]
+        groups = [
+            {**row, "authorized_operations": OPERATIONS_OMITTED if row["error_code"] else operations} for row in rows
+        ]
         return {"groups": groups}
 
     async def _describe_group(self, group_id: str) -> Fields:
         try:
             shard = await self._coordinator.shard(group_id)
-        except NotReady as error:
+        except CoordinatorNotAvailable as error:
             return _error_row(group_id, ErrorCode.COORDINATOR_NOT_AVAILABLE, str(error))
         group = shard.consumers.get(group_id)
         if group is not None:
             return self._group_row(group)
-        other = group_id in shard.groups or shard.keeps_offsets(group_id)
+        other = group_id in shard.groups or shard.has_offsets(group_id)
         message = f"Group {group_id} is not a consumer group." if other else f"Group {group_id} not found."
         return _error_row(group_id, ErrorCode.GROUP_ID_NOT_FOUND, message)
 
@@ -103,13 +115,14 @@ class ConsumerHandlers:
             "group_state": state.name,
             "group_epoch": state.epoch,
             "assignment_epoch": state.assignment_epoch,
-            "assignor_name": assignor_of(state.members),
+            "assignor_name": select_assignor(state.members),
             "members": [
-                self._member_row(member, state.target.get(member.id, NOTHING)) for member in state.members.values()
+                self._member_row(member, state.target.get(member.id, NO_PARTITIONS))
+                for member in state.members.values()
             ],
         }
 
-    def _member_row(self, member: ConsumerMember, target: Places) -> Fields:
+    def _member_row(self, member: ConsumerMember, target: PartitionSet) -> Fields:
         return {
             "member_id": member.id,
             "instance_id": member.instance_id,
@@ -124,7 +137,7 @@ class ConsumerHandlers:
             "member_type": _CONSUMER_MEMBER if member.classic is None else _CLASSIC_MEMBER,
         }
 
-    def _with_names(self, tps: Places) -> list[Fields]:
+    def _with_names(self, tps: PartitionSet) -> list[Fields]:
         """Group partitions by topic and add the topic names. Deleted topics are omitted."""
         rows = ((row, self._topics.name_of(Uuid(row["topic_id"].bytes))) for row in _by_topic(tps))
         return [{**row, "topic_name": name} for row, name in rows if name is not None]
@@ -141,12 +154,12 @@ def _validate(request: Any, version: int) -> None:
         (epoch == JOINING and _timeout_ms(request) is None, "RebalanceTimeoutMs must be provided in first request."),
         (epoch == JOINING and request.topic_partitions != (), "TopicPartitions must be empty when (re-)joining."),
         (epoch == JOINING and not _has_subscription(request), "SubscribedTopicNames must be set in first request."),
-        (epoch == AWAY and request.instance_id is None, "InstanceId can't be null."),
-        (epoch < AWAY, "MemberEpoch is invalid."),
+        (epoch == STATIC_LEAVE and request.instance_id is None, "InstanceId can't be null."),
+        (epoch < STATIC_LEAVE, "MemberEpoch is invalid."),
     ]
     for failed, message in checks:
         if failed:
-            raise Refused(ErrorCode.INVALID_REQUEST, message)
+            raise ConsumerGroupError(ErrorCode.INVALID_REQUEST, message)
     pattern = _pattern(request)
     if pattern and epoch > LEAVING:
         check_pattern(pattern)
@@ -173,9 +186,9 @@ def _timeout_ms(request: Any) -> int | None:
     return None if value < 0 else value
 
 
-def _to_heartbeat(header: RequestHeader, request: Any, member_id: str) -> Beat:
+def _to_heartbeat(header: RequestHeader, request: Any, member_id: str) -> Heartbeat:
     topics, owned = request.subscribed_topic_names, request.topic_partitions
-    return Beat(
+    return Heartbeat(
         member_id=member_id,
         epoch=request.member_epoch,
         instance_id=request.instance_id,
@@ -194,7 +207,7 @@ def _partition_ids(rows: Any) -> list[tuple[Uuid, int]]:
     return [(Uuid(row.topic_id.bytes), n) for row in rows if row.topic_id is not None for n in row.partitions]
 
 
-def _by_topic(tps: Places) -> list[dict[str, Any]]:
+def _by_topic(tps: PartitionSet) -> list[dict[str, Any]]:
     topics: dict[Uuid, list[int]] = {}
     for topic_id, partition in sorted(tps):
         topics.setdefault(topic_id, []).append(partition)

@@ -8,18 +8,25 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from tierd.base.ids import Uuid
-from tierd.broker.groups.consumer.model import Classic, ConsumerMember, ConsumerState, Layouts, Places, Refused
+from tierd.broker.groups.consumer.model import (
+    ClassicMetadata,
+    ConsumerGroupError,
+    ConsumerMember,
+    ConsumerState,
+    LayoutLookup,
+    PartitionSet,
+)
 from tierd.broker.groups.consumer.rules import topics_hash
 from tierd.broker.groups.embedded import (
     CONSUMER,
-    NotUnderstood,
-    Reading,
+    ConsumerProtocolError,
+    PartitionsByTopic,
     encode_assignment,
     read_assignment,
     read_subscription,
 )
-from tierd.broker.groups.machine import Group
-from tierd.broker.groups.model import Member, StoredGroup, StoredMember
+from tierd.broker.groups.machine import ClassicGroup
+from tierd.broker.groups.model import GroupRecord, Member, MemberRecord
 from tierd.broker.groups.vote import common_protocols
 from tierd.wire.errors import ErrorCode
 
@@ -27,23 +34,23 @@ TopicName = Callable[[Uuid], str | None]
 """Returns the name of a topic id, or None if there is no such topic."""
 
 
-def taken_along(group: Group, layouts: Layouts) -> ConsumerState:
+def upgrade_group(group: ClassicGroup, layouts: LayoutLookup) -> ConsumerState:
     """Convert a classic group to KIP-848 state. Raise ConsumerGroupError if its members are not consumers."""
     if group.protocol_type != CONSUMER:
-        raise Refused(ErrorCode.GROUP_ID_NOT_FOUND, f"Group {group.id} is not a consumer group.")
+        raise ConsumerGroupError(ErrorCode.GROUP_ID_NOT_FOUND, f"Group {group.id} is not a consumer group.")
     try:
         members = {member.id: _upgrade_member(member, group, layouts) for member in group.members.values()}
-    except NotUnderstood as error:
-        raise Refused(ErrorCode.GROUP_ID_NOT_FOUND, f"Cannot upgrade group {group.id}: {error}") from error
+    except ConsumerProtocolError as error:
+        raise ConsumerGroupError(ErrorCode.GROUP_ID_NOT_FOUND, f"Cannot upgrade group {group.id}: {error}") from error
     epoch = group.generation
     target = {member.id: member.assigned for member in members.values()}
     state = ConsumerState(epoch=epoch, assignment_epoch=epoch, members=members, target=target)
     return replace(state, topics_hash=topics_hash(state, layouts))
 
 
-def _upgrade_member(member: Member, group: Group, layouts: Layouts) -> ConsumerMember:
+def _upgrade_member(member: Member, group: ClassicGroup, layouts: LayoutLookup) -> ConsumerMember:
     chosen = member.metadata(group.protocol) if group.protocol is not None else member.protocols[0][1]
-    assigned = places_of(read_assignment(member.assignment), layouts)
+    assigned = to_partition_ids(read_assignment(member.assignment), layouts)
     return ConsumerMember(
         id=member.id,
         instance_id=member.instance_id,
@@ -55,29 +62,29 @@ def _upgrade_member(member: Member, group: Group, layouts: Layouts) -> ConsumerM
         previous_epoch=group.generation,
         assigned=assigned,
         since=dict.fromkeys(assigned, group.generation),
-        classic=Classic(member.session_timeout_ms, member.protocols),
+        classic=ClassicMetadata(member.session_timeout_ms, member.protocols),
     )
 
 
-def places_of(by_topic: Reading, layouts: Layouts) -> Places:
+def to_partition_ids(by_topic: PartitionsByTopic, layouts: LayoutLookup) -> PartitionSet:
     """Convert topic names to topic ids, omitting deleted topics."""
     pairs = ((layouts(topic), partitions) for topic, partitions in by_topic.items())
     return frozenset((layout.topic_id, n) for layout, partitions in pairs if layout is not None for n in partitions)
 
 
-def given_back(state: ConsumerState, generation: int, name_of: TopicName) -> StoredGroup:
+def downgrade_group(state: ConsumerState, generation: int, name_of: TopicName) -> GroupRecord:
     """Convert a group that has only classic members to a classic group record.
 
     *generation* is the epoch that those members know, not the one that began when the last KIP-848 member left.
     """
-    protocol = common(state)[0]
+    protocol = shared_protocols(state)[0]
     members = tuple(_downgrade_member(member, protocol, name_of) for member in state.members.values())
-    return StoredGroup(CONSUMER, generation, protocol, members[0].id, members)
+    return GroupRecord(CONSUMER, generation, protocol, members[0].id, members)
 
 
-def _downgrade_member(member: ConsumerMember, protocol: str, name_of: TopicName) -> StoredMember:
+def _downgrade_member(member: ConsumerMember, protocol: str, name_of: TopicName) -> MemberRecord:
     assert member.classic is not None
-    return StoredMember(
+    return MemberRecord(
         member.id,
         member.instance_id,
         member.client_id,
@@ -85,11 +92,11 @@ def _downgrade_member(member: ConsumerMember, protocol: str, name_of: TopicName)
         member.rebalance_timeout_ms,
         member.classic.session_timeout_ms,
         dict(member.classic.protocols)[protocol],
-        assignment_of(member, name_of),
+        classic_assignment(member, name_of),
     )
 
 
-def assignment_of(member: ConsumerMember, name_of: TopicName) -> bytes:
+def classic_assignment(member: ConsumerMember, name_of: TopicName) -> bytes:
     """Encode a classic member's assignment for its SyncGroup response."""
     assert member.classic is not None
     version = read_subscription(member.classic.protocols[0][1]).version
@@ -97,7 +104,7 @@ def assignment_of(member: ConsumerMember, name_of: TopicName) -> bytes:
     return encode_assignment(version, [(name, partition) for name, partition in named if name is not None])
 
 
-def common(state: ConsumerState, *, excluding: str | None = None) -> list[str]:
+def shared_protocols(state: ConsumerState, *, excluding: str | None = None) -> list[str]:
     """Return the protocols that all classic members other than *excluding* support, in the first member's order."""
     supported = [
         tuple(name for name, _ in member.classic.protocols)

@@ -11,25 +11,25 @@ from typing import Final
 from tierd.base.errors import TierdError
 from tierd.base.ids import Uuid
 from tierd.broker.groups.model import Protocols
-from tierd.broker.groups.ports import Layout
+from tierd.broker.groups.ports import TopicLayout
 from tierd.wire.errors import ErrorCode
 
-Place = tuple[Uuid, int]
-Places = frozenset[Place]
-NOTHING: Final[Places] = frozenset()
+TopicIdPartition = tuple[Uuid, int]
+PartitionSet = frozenset[TopicIdPartition]
+NO_PARTITIONS: Final[PartitionSet] = frozenset()
 
-JOINING, LEAVING, AWAY = 0, -1, -2
+JOINING, LEAVING, STATIC_LEAVE = 0, -1, -2
 """Special member epochs in a heartbeat. The last is a static member that leaves temporarily."""
 
 
-Layouts = Callable[[str], Layout | None]
+LayoutLookup = Callable[[str], TopicLayout | None]
 """Looks up a topic by name."""
 
-Matching = Callable[[str], frozenset[str]]
+RegexResolver = Callable[[str], frozenset[str]]
 """Returns the topics that currently match a subscription regex."""
 
 
-class Refused(TierdError):
+class ConsumerGroupError(TierdError):
     """A request was rejected. *code* is returned to the client."""
 
     def __init__(self, code: ErrorCode, message: str) -> None:
@@ -48,7 +48,7 @@ class MemberState(IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Classic:
+class ClassicMetadata:
     """The session timeout and protocols of a classic member in a KIP-848 group."""
 
     session_timeout_ms: int
@@ -56,7 +56,7 @@ class Classic:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Beat:
+class Heartbeat:
     """A ConsumerGroupHeartbeat request, or a converted JoinGroup. A field that is None is unchanged."""
 
     member_id: str
@@ -70,8 +70,8 @@ class Beat:
     pattern: str | None = None
     """An empty string removes the regex subscription."""
     assignor: str | None = None
-    owned: Places | None = None
-    classic: Classic | None = None
+    owned: PartitionSet | None = None
+    classic: ClassicMetadata | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -95,16 +95,16 @@ class ConsumerMember:
     previous_epoch: int = 0
     """Still accepted from the member, in case the response with the new epoch was lost."""
     state: MemberState = MemberState.STABLE
-    assigned: Places = NOTHING
-    revoking: Places = NOTHING
+    assigned: PartitionSet = NO_PARTITIONS
+    revoking: PartitionSet = NO_PARTITIONS
     """Partitions that are no longer assigned but that the member may still be consuming."""
-    since: Mapping[Place, int] = field(default_factory=dict)
+    since: Mapping[TopicIdPartition, int] = field(default_factory=dict)
     """The epoch in which each assigned or revoking partition was assigned."""
-    classic: Classic | None = None
+    classic: ClassicMetadata | None = None
     """Set if the member uses the classic protocol. Its generation is then `epoch`."""
 
     @property
-    def reads(self) -> frozenset[str]:
+    def subscribed(self) -> frozenset[str]:
         """All subscribed topics, by name or by regex."""
         if self.topics and self.matched:
             return self.topics | self.matched
@@ -120,7 +120,7 @@ class ConsumerState:
     """Hash of the subscribed topics' metadata at the start of the epoch."""
     assignment_epoch: int = 0
     members: Mapping[str, ConsumerMember] = field(default_factory=dict)
-    target: Mapping[str, Places] = field(default_factory=dict)
+    target: Mapping[str, PartitionSet] = field(default_factory=dict)
     """The target assignment, by member id."""
 
     @property
@@ -141,7 +141,7 @@ class ConsumerState:
     @property
     def topics(self) -> frozenset[str]:
         """The union of the members' subscribed topics."""
-        return frozenset().union(*(member.reads for member in self.members.values()))
+        return frozenset().union(*(member.subscribed for member in self.members.values()))
 
     def by_instance(self, instance_id: str) -> ConsumerMember | None:
         return next((member for member in self.members.values() if member.instance_id == instance_id), None)

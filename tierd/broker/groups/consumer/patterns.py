@@ -3,9 +3,9 @@
 from collections.abc import Callable
 from typing import Final
 
-from tierd.broker.groups.consumer.model import Matching, Refused
-from tierd.broker.groups.ports import Topics
-from tierd.broker.pattern import BadPattern, Pattern
+from tierd.broker.groups.consumer.model import ConsumerGroupError, RegexResolver
+from tierd.broker.groups.ports import TopicLookup
+from tierd.broker.pattern import InvalidPattern, Pattern
 from tierd.wire.errors import ErrorCode
 
 _MAX_PATTERNS: Final = 10_000
@@ -18,28 +18,30 @@ def check_pattern(pattern: str) -> None:
     """Raise ConsumerGroupError if *pattern* is not a valid regular expression."""
     try:
         Pattern(pattern)
-    except BadPattern as error:
-        raise Refused(ErrorCode.INVALID_REGULAR_EXPRESSION, f"SubscribedTopicRegex is invalid: {error}") from error
+    except InvalidPattern as error:
+        raise ConsumerGroupError(
+            ErrorCode.INVALID_REGULAR_EXPRESSION, f"SubscribedTopicRegex is invalid: {error}"
+        ) from error
 
 
 def _compiled(pattern: str) -> Pattern | None:
     try:
         return Pattern(pattern)
-    except BadPattern:
+    except InvalidPattern:
         return None
 
 
-class Patterns:
+class RegexMatchCache:
     """An LRU cache of regex matches. A regex is run only against topics that are new to it. Event loop thread only."""
 
-    def __init__(self, topics: Topics) -> None:
+    def __init__(self, topics: TopicLookup) -> None:
         self._topics = topics
         self._names: frozenset[str] = frozenset()
         self._cache: dict[str, tuple[frozenset[str], frozenset[str]]] = {}
         """For each regex, least recently used first: the topic names that were tested, and those that matched."""
         self._matched_count = 0
 
-    def matching(self, is_visible: Callable[[str], bool]) -> Matching:
+    def resolver(self, is_visible: Callable[[str], bool]) -> RegexResolver:
         """Return a resolver for the visible topics that fully match a regex. It lists the topics only once, however
         many members use a regex, so it is valid only until the next await."""
         resolved: dict[str, frozenset[str]] = {}

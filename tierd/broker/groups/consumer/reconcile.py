@@ -3,11 +3,21 @@
 from collections.abc import Iterable
 from dataclasses import replace
 
-from tierd.broker.groups.consumer.model import NOTHING, ConsumerMember, MemberState, Place, Places
+from tierd.broker.groups.consumer.model import (
+    NO_PARTITIONS,
+    ConsumerMember,
+    MemberState,
+    PartitionSet,
+    TopicIdPartition,
+)
 
 
-def reconciled(
-    member: ConsumerMember, target: Places, epoch: int, owned: Places | None, others: Iterable[ConsumerMember]
+def reconcile_member(
+    member: ConsumerMember,
+    target: PartitionSet,
+    epoch: int,
+    owned: PartitionSet | None,
+    others: Iterable[ConsumerMember],
 ) -> ConsumerMember:
     """Return the member after a heartbeat that reported the partitions *owned* (None if unchanged).
 
@@ -27,14 +37,14 @@ def reconciled(
     if to_revoke and (owned is None or not owned.isdisjoint(to_revoke)):
         return _updated(member, member.epoch, MemberState.UNREVOKED, kept, to_revoke)
     missing = target - kept
-    unreleased = held_of(missing, others) if missing else NOTHING
+    unreleased = still_owned(missing, others) if missing else NO_PARTITIONS
     state = MemberState.UNRELEASED if unreleased else MemberState.STABLE
-    return _updated(member, epoch, state, target - unreleased, NOTHING)
+    return _updated(member, epoch, state, target - unreleased, NO_PARTITIONS)
 
 
-def held_of(partitions: Places, others: Iterable[ConsumerMember]) -> Places:
+def still_owned(partitions: PartitionSet, others: Iterable[ConsumerMember]) -> PartitionSet:
     """Return those of *partitions* that one of *others* may still be consuming."""
-    taken: set[Place] = set()
+    taken: set[TopicIdPartition] = set()
     for other in others:
         for owned in (other.assigned, other.revoking):
             if not owned.isdisjoint(partitions):
@@ -43,7 +53,7 @@ def held_of(partitions: Places, others: Iterable[ConsumerMember]) -> Places:
 
 
 def _updated(
-    member: ConsumerMember, epoch: int, state: MemberState, assigned: Places, revoking: Places
+    member: ConsumerMember, epoch: int, state: MemberState, assigned: PartitionSet, revoking: PartitionSet
 ) -> ConsumerMember:
     since = {tp: member.since.get(tp, epoch) for tp in assigned | revoking}
     moved = replace(member, state=state, assigned=assigned, revoking=revoking, since=since)

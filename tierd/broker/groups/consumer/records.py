@@ -22,16 +22,23 @@ from typing import Final
 
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import ID_BYTES, Uuid
-from tierd.broker.groups.consumer.model import Classic, ConsumerMember, ConsumerState, MemberState, Place, Places
+from tierd.broker.groups.consumer.model import (
+    ClassicMetadata,
+    ConsumerMember,
+    ConsumerState,
+    MemberState,
+    PartitionSet,
+    TopicIdPartition,
+)
 from tierd.wire.errors import BadFrame
 from tierd.wire.primitives import I16, I32, compact_string, read_compact_string, string, uvarint
-from tierd.wire.schema import Input
+from tierd.wire.schema import DecodeCursor
 
 Row = tuple[bytes, bytes | None]
 """A record's key and value. A value of None is a tombstone."""
 
-GROUP, MEMBER, ASSIGNMENT, TARGET, HELD = 3, 5, 6, 7, 8
-_MEMBER_TYPES: Final = frozenset({MEMBER, TARGET, HELD})
+GROUP, MEMBER, ASSIGNMENT, TARGET, CURRENT = 3, 5, 6, 7, 8
+_MEMBER_TYPES: Final = frozenset({MEMBER, TARGET, CURRENT})
 _KNOWN_TYPES: Final = frozenset({GROUP, ASSIGNMENT, *_MEMBER_TYPES})
 _I64: Final = struct.Struct(">q")
 _VERSION: Final = I16.pack(0)
@@ -39,7 +46,7 @@ _NO_TAGS: Final = b"\0"
 _PRESENT: Final = b"\1"
 
 
-def difference(group_id: str, old: ConsumerState | None, new: ConsumerState | None) -> Iterator[Row]:
+def diff_records(group_id: str, old: ConsumerState | None, new: ConsumerState | None) -> Iterator[Row]:
     """Yield the records that change the group from *old* to *new*. None means that the group does not exist."""
     before, after = old or ConsumerState(), new or ConsumerState()
     if new is not None and (old is None or (old.epoch, old.topics_hash) != (new.epoch, new.topics_hash)):
@@ -52,7 +59,7 @@ def difference(group_id: str, old: ConsumerState | None, new: ConsumerState | No
         tps = after.target.get(member_id)
         if tps == before.target.get(member_id):
             continue
-        yield (_key(TARGET, group_id, member_id), None if tps is None else _VERSION + encode_places(tps) + _NO_TAGS)
+        yield (_key(TARGET, group_id, member_id), None if tps is None else _VERSION + encode_partitions(tps) + _NO_TAGS)
     if new is not None and (old is None or old.assignment_epoch != new.assignment_epoch):
         yield _key(ASSIGNMENT, group_id), _VERSION + I32.pack(new.assignment_epoch) + _NO_TAGS
     if new is None and old is not None:
@@ -64,14 +71,14 @@ def _member_rows(
     group_id: str, member_id: str, old: ConsumerMember | None, new: ConsumerMember | None
 ) -> Iterator[Row]:
     if new is None:
-        yield _key(HELD, group_id, member_id), None
+        yield _key(CURRENT, group_id, member_id), None
         yield _key(MEMBER, group_id, member_id), None
         return
     metadata, assignment = _encode_member(new), _encode_assignment(new)
     if old is None or _encode_member(old) != metadata:
         yield _key(MEMBER, group_id, member_id), metadata
     if old is None or _encode_assignment(old) != assignment:
-        yield _key(HELD, group_id, member_id), assignment
+        yield _key(CURRENT, group_id, member_id), assignment
 
 
 def _encode_member(member: ConsumerMember) -> bytes:
@@ -93,7 +100,7 @@ def _encode_member(member: ConsumerMember) -> bytes:
     )
 
 
-def _encode_classic(classic: Classic) -> bytes:
+def _encode_classic(classic: ClassicMetadata) -> bytes:
     parts = [_PRESENT, I32.pack(classic.session_timeout_ms), uvarint(len(classic.protocols) + 1)]
     for name, metadata in classic.protocols:
         parts += [compact_string(name), uvarint(len(metadata) + 1), metadata, _NO_TAGS]
@@ -102,11 +109,11 @@ def _encode_classic(classic: Classic) -> bytes:
 
 def _encode_assignment(member: ConsumerMember) -> bytes:
     epochs = I32.pack(member.epoch) + I32.pack(member.previous_epoch) + bytes([member.state])
-    tps = encode_places(member.assigned, member.since) + encode_places(member.revoking, member.since)
+    tps = encode_partitions(member.assigned, member.since) + encode_partitions(member.revoking, member.since)
     return _VERSION + epochs + tps + _NO_TAGS
 
 
-def encode_places(tps: Places, since: Mapping[Place, int] | None = None) -> bytes:
+def encode_partitions(tps: PartitionSet, since: Mapping[TopicIdPartition, int] | None = None) -> bytes:
     """Encode partitions, with their assignment epochs if *since* is given."""
     topics: dict[Uuid, list[int]] = {}
     for topic_id, partition in sorted(tps):
@@ -137,13 +144,13 @@ class ConsumerReplay:
     def __init__(self) -> None:
         self.groups: dict[str, ConsumerState] = {}
 
-    def take(self, key: bytes, value: bytes | None, where: str) -> None:
+    def apply(self, key: bytes, value: bytes | None, where: str) -> None:
         """Apply a record, ignoring unrelated key types. Raise CorruptFile if it is malformed."""
         try:
             (kind,) = I16.unpack_from(key, 0)
             if kind not in _KNOWN_TYPES:
                 return
-            source = Input(memoryview(key), I16.size)
+            source = DecodeCursor(memoryview(key), I16.size)
             group_id = source.string()
             member_id = source.string() if kind in _MEMBER_TYPES else ""
             state = self.groups.get(group_id, ConsumerState())
@@ -165,13 +172,13 @@ class ConsumerReplay:
             self.groups[group_id] = replace(state, members=members)
 
 
-def _apply_value(kind: int, member_id: str, state: ConsumerState, source: Input) -> ConsumerState:
+def _apply_value(kind: int, member_id: str, state: ConsumerState, source: DecodeCursor) -> ConsumerState:
     if kind == GROUP:
         return replace(state, epoch=source.i32(), topics_hash=_tag_i64(source))
     if kind == ASSIGNMENT:
         state = replace(state, assignment_epoch=source.i32())
     elif kind == TARGET:
-        state = replace(state, target={**state.target, member_id: read_places(source)})
+        state = replace(state, target={**state.target, member_id: read_partitions(source)})
     else:
         member = state.members.get(member_id, ConsumerMember(id=member_id))
         member = _read_member(source, member) if kind == MEMBER else _read_assignment(source, member)
@@ -181,14 +188,14 @@ def _apply_value(kind: int, member_id: str, state: ConsumerState, source: Input)
     return state
 
 
-def _open(value: bytes) -> Input:
+def _open(value: bytes) -> DecodeCursor:
     (version,) = I16.unpack_from(value, 0)
     if version != 0:
         raise BadFrame(f"unsupported version {version}")
-    return Input(memoryview(value), I16.size)
+    return DecodeCursor(memoryview(value), I16.size)
 
 
-def _read_member(source: Input, member: ConsumerMember) -> ConsumerMember:
+def _read_member(source: DecodeCursor, member: ConsumerMember) -> ConsumerMember:
     instance_id, rack_id, client_id, client_host = (_compact(source) for _ in range(4))
     topics = frozenset(_compact(source) or "" for _ in range(_count(source)))
     pattern = _compact(source)
@@ -206,19 +213,19 @@ def _read_member(source: Input, member: ConsumerMember) -> ConsumerMember:
     )
 
 
-def _read_classic(raw: memoryview | None) -> Classic | None:
+def _read_classic(raw: memoryview | None) -> ClassicMetadata | None:
     if raw is None or bytes(raw[:1]) != _PRESENT:
         return None
-    source = Input(raw, len(_PRESENT))
+    source = DecodeCursor(raw, len(_PRESENT))
     session_timeout_ms, protocols = source.i32(), []
     for _ in range(_count(source)):
         name, metadata = _compact(source) or "", bytes(source.take(max(source.uvarint() - 1, 0)))
         protocols.append((name, metadata))
         _tag_0(source)
-    return Classic(session_timeout_ms, tuple(protocols))
+    return ClassicMetadata(session_timeout_ms, tuple(protocols))
 
 
-def _read_assignment(source: Input, member: ConsumerMember) -> ConsumerMember:
+def _read_assignment(source: DecodeCursor, member: ConsumerMember) -> ConsumerMember:
     epoch, previous = source.i32(), source.i32()
     state = MemberState(source.take(1)[0])
     assigned, revoking = _read_with_epochs(source, epoch), _read_with_epochs(source, epoch)
@@ -233,13 +240,13 @@ def _read_assignment(source: Input, member: ConsumerMember) -> ConsumerMember:
     )
 
 
-def read_places(source: Input) -> Places:
+def read_partitions(source: DecodeCursor) -> PartitionSet:
     return frozenset(_read_with_epochs(source, 0))
 
 
-def _read_with_epochs(source: Input, epoch: int) -> dict[Place, int]:
+def _read_with_epochs(source: DecodeCursor, epoch: int) -> dict[TopicIdPartition, int]:
     """Read partitions with their assignment epochs, which default to *epoch*."""
-    tps: dict[Place, int] = {}
+    tps: dict[TopicIdPartition, int] = {}
     for _ in range(_count(source)):
         topic_id = Uuid(bytes(source.take(ID_BYTES)))
         partitions = [source.i32() for _ in range(_count(source))]
@@ -248,21 +255,21 @@ def _read_with_epochs(source: Input, epoch: int) -> dict[Place, int]:
     return tps
 
 
-def _tag_i32s(source: Input) -> list[int]:
+def _tag_i32s(source: DecodeCursor) -> list[int]:
     """Return the i32 array in tag 0, or an empty list if the tag is absent."""
     raw = _tag_0(source)
     if raw is None:
         return []
-    inner = Input(raw, 0)
+    inner = DecodeCursor(raw, 0)
     return [inner.i32() for _ in range(_count(inner))]
 
 
-def _tag_i64(source: Input) -> int:
+def _tag_i64(source: DecodeCursor) -> int:
     raw = _tag_0(source)
     return 0 if raw is None else int(_I64.unpack(raw)[0])
 
 
-def _tag_0(source: Input) -> memoryview | None:
+def _tag_0(source: DecodeCursor) -> memoryview | None:
     """Consume the tagged fields and return the value of tag 0, if present."""
     value = None
     for _ in range(source.uvarint()):
@@ -272,10 +279,10 @@ def _tag_0(source: Input) -> memoryview | None:
     return value
 
 
-def _count(source: Input) -> int:
+def _count(source: DecodeCursor) -> int:
     return max(source.count(source.uvarint() - 1), 0)
 
 
-def _compact(source: Input) -> str | None:
+def _compact(source: DecodeCursor) -> str | None:
     value, source.position = read_compact_string(source.frame, source.position)
     return value

@@ -9,24 +9,30 @@ from dataclasses import replace
 
 from tierd.broker.groups.consumer.assign import ASSIGNORS, assign
 from tierd.broker.groups.consumer.model import (
-    AWAY,
     JOINING,
-    NOTHING,
-    Beat,
+    NO_PARTITIONS,
+    STATIC_LEAVE,
+    ConsumerGroupError,
     ConsumerMember,
     ConsumerState,
-    Layouts,
-    Matching,
+    Heartbeat,
+    LayoutLookup,
     MemberState,
-    Places,
-    Refused,
+    PartitionSet,
+    RegexResolver,
 )
-from tierd.broker.groups.consumer.reconcile import reconciled
+from tierd.broker.groups.consumer.reconcile import reconcile_member
 from tierd.wire.errors import ErrorCode
 
 
-def beaten(
-    state: ConsumerState, beat: Beat, layouts: Layouts, matching: Matching, *, max_members: int, refresh: bool
+def apply_heartbeat(
+    state: ConsumerState,
+    beat: Heartbeat,
+    layouts: LayoutLookup,
+    matching: RegexResolver,
+    *,
+    max_members: int,
+    refresh: bool,
 ) -> ConsumerState:
     """Return the state after a heartbeat or join. If *refresh* is set, also check for changed topics.
 
@@ -46,8 +52,8 @@ def beaten(
     if new.epoch > new.assignment_epoch:
         new = replace(new, assignment_epoch=new.epoch, target=assign(new.members, new.target, layouts))
     others = (other for other in new.members.values() if other.id != member.id)
-    target = new.target.get(member.id, NOTHING)
-    reconciled_member = reconciled(member, target, new.assignment_epoch, beat.owned, others)
+    target = new.target.get(member.id, NO_PARTITIONS)
+    reconciled_member = reconcile_member(member, target, new.assignment_epoch, beat.owned, others)
     return new if reconciled_member == member else replace(new, members={**new.members, member.id: reconciled_member})
 
 
@@ -56,7 +62,7 @@ def _subscription(member: ConsumerMember) -> tuple[object, ...]:
     return member.topics, member.pattern
 
 
-def _resolve_patterns(state: ConsumerState, matching: Matching) -> tuple[ConsumerState, bool]:
+def _resolve_patterns(state: ConsumerState, matching: RegexResolver) -> tuple[ConsumerState, bool]:
     """Resolve the members' regexes. Return the new state and whether an already resolved set of topics changed."""
     resolved = {member.id: matching(member.pattern) if member.pattern else None for member in state.members.values()}
     changed = [member for member in state.members.values() if member.matched != resolved[member.id]]
@@ -66,19 +72,19 @@ def _resolve_patterns(state: ConsumerState, matching: Matching) -> tuple[Consume
     return replace(state, members={**state.members, **updated}), any(member.matched is not None for member in changed)
 
 
-def left(state: ConsumerState, beat: Beat) -> ConsumerState:
+def apply_leave(state: ConsumerState, beat: Heartbeat) -> ConsumerState:
     """Return the state after a member leaves, temporarily if it is static. May raise ConsumerGroupError."""
     member = _find_static(state, beat) if beat.instance_id is not None else state.members.get(beat.member_id)
     if member is None:
-        raise Refused(ErrorCode.UNKNOWN_MEMBER_ID, f"Member {beat.member_id} is not a member of the group.")
-    if beat.epoch == AWAY:
+        raise ConsumerGroupError(ErrorCode.UNKNOWN_MEMBER_ID, f"Member {beat.member_id} is not a member of the group.")
+    if beat.epoch == STATIC_LEAVE:
         since = {tp: member.since[tp] for tp in member.assigned}
-        away = replace(member, epoch=AWAY, revoking=NOTHING, since=since, state=MemberState.STABLE)
+        away = replace(member, epoch=STATIC_LEAVE, revoking=NO_PARTITIONS, since=since, state=MemberState.STABLE)
         return replace(state, members={**state.members, member.id: away})
-    return without(state, {member.id})
+    return remove_members(state, {member.id})
 
 
-def without(state: ConsumerState, member_ids: set[str]) -> ConsumerState:
+def remove_members(state: ConsumerState, member_ids: set[str]) -> ConsumerState:
     """Return the state without the given members, with the next group epoch."""
     return replace(
         state,
@@ -88,21 +94,21 @@ def without(state: ConsumerState, member_ids: set[str]) -> ConsumerState:
     )
 
 
-def check_epoch(member: ConsumerMember, epoch: int, owned: Places | None) -> None:
+def check_epoch(member: ConsumerMember, epoch: int, owned: PartitionSet | None) -> None:
     """Raise ConsumerGroupError unless *epoch* is valid for the member."""
     if epoch == member.epoch:
         return
     greater = epoch > member.epoch
     if not greater and epoch == member.previous_epoch and owned is not None and owned <= member.assigned:
         return  # the response with the new epoch was lost
-    raise Refused(
+    raise ConsumerGroupError(
         ErrorCode.FENCED_MEMBER_EPOCH,
         f"The consumer group member has a {'greater' if greater else 'smaller'} member epoch ({epoch}) than the one "
         f"known by the group coordinator ({member.epoch}). The member must abandon all its partitions and rejoin.",
     )
 
 
-def topics_hash(state: ConsumerState, layouts: Layouts) -> int:
+def topics_hash(state: ConsumerState, layouts: LayoutLookup) -> int:
     """Return a signed 64-bit hash that changes when a subscribed topic is created, deleted or gains partitions.
 
     It is 0 if no subscribed topic exists, which is also a new group's value.
@@ -114,11 +120,11 @@ def topics_hash(state: ConsumerState, layouts: Layouts) -> int:
     return int.from_bytes(digest.digest(), "big", signed=True) if existing else 0
 
 
-def _ensure_member(state: ConsumerState, beat: Beat, max_members: int) -> ConsumerState:
+def _ensure_member(state: ConsumerState, beat: Heartbeat, max_members: int) -> ConsumerState:
     """Validate the heartbeat and return the state with the member in it. May raise ConsumerGroupError."""
     if beat.assignor is not None and beat.assignor not in ASSIGNORS:
         known = ", ".join(ASSIGNORS)
-        raise Refused(
+        raise ConsumerGroupError(
             ErrorCode.UNSUPPORTED_ASSIGNOR,
             f"ServerAssignor {beat.assignor} is not supported. Supported assignors: {known}.",
         )
@@ -126,12 +132,12 @@ def _ensure_member(state: ConsumerState, beat: Beat, max_members: int) -> Consum
         return _join(state, beat, max_members)
     member = _find_static(state, beat) if beat.instance_id is not None else state.members.get(beat.member_id)
     if member is None:
-        raise Refused(ErrorCode.UNKNOWN_MEMBER_ID, f"Member {beat.member_id} is not a member of the group.")
+        raise ConsumerGroupError(ErrorCode.UNKNOWN_MEMBER_ID, f"Member {beat.member_id} is not a member of the group.")
     check_epoch(member, beat.epoch, beat.owned)
     return state
 
 
-def _join(state: ConsumerState, beat: Beat, max_members: int) -> ConsumerState:
+def _join(state: ConsumerState, beat: Heartbeat, max_members: int) -> ConsumerState:
     """Add a joining member. One that rejoins under its own id keeps its state and reports that it owns nothing.
 
     Kafka rejects such a static member until its session expires. But the member may just have missed the response to
@@ -142,14 +148,14 @@ def _join(state: ConsumerState, beat: Beat, max_members: int) -> ConsumerState:
     old = static or state.members.get(beat.member_id)
     if old is None:
         if len(state.members) >= max_members:
-            raise Refused(ErrorCode.GROUP_MAX_SIZE_REACHED, f"The group is full ({max_members} members).")
+            raise ConsumerGroupError(ErrorCode.GROUP_MAX_SIZE_REACHED, f"The group is full ({max_members} members).")
         new = ConsumerMember(id=beat.member_id, instance_id=beat.instance_id)
         return replace(state, members={**state.members, new.id: new})
     instance_id = old.instance_id if beat.instance_id is None else beat.instance_id
-    if old.epoch != AWAY and old.id == beat.member_id:
+    if old.epoch != STATIC_LEAVE and old.id == beat.member_id:
         return replace(state, members={**state.members, old.id: replace(old, instance_id=instance_id)})
-    if old.epoch != AWAY and old.classic is None and beat.classic is None:
-        raise Refused(
+    if old.epoch != STATIC_LEAVE and old.classic is None and beat.classic is None:
+        raise ConsumerGroupError(
             ErrorCode.UNRELEASED_INSTANCE_ID,
             f"Static member {beat.member_id} with instance id {beat.instance_id} cannot join the group because the "
             f"instance id is owned by member {old.id}.",
@@ -161,8 +167,8 @@ def _join(state: ConsumerState, beat: Beat, max_members: int) -> ConsumerState:
         epoch=0,
         previous_epoch=0,
         state=MemberState.STABLE,
-        assigned=NOTHING,
-        revoking=NOTHING,
+        assigned=NO_PARTITIONS,
+        revoking=NO_PARTITIONS,
         since={},
     )
     members = {key: member for key, member in state.members.items() if key != old.id}
@@ -172,19 +178,19 @@ def _join(state: ConsumerState, beat: Beat, max_members: int) -> ConsumerState:
     return replace(state, members={**members, replacement.id: replacement}, target=target)
 
 
-def _find_static(state: ConsumerState, beat: Beat) -> ConsumerMember | None:
+def _find_static(state: ConsumerState, beat: Heartbeat) -> ConsumerMember | None:
     """Return the member with this instance id. Raise ConsumerGroupError if it now has another member id."""
     assert beat.instance_id is not None
     member = state.by_instance(beat.instance_id)
     if member is not None and member.id != beat.member_id:
-        raise Refused(
+        raise ConsumerGroupError(
             ErrorCode.FENCED_INSTANCE_ID,
             f"Static member {beat.member_id} with instance id {beat.instance_id} was fenced by member {member.id}.",
         )
     return member
 
 
-def _update_member(member: ConsumerMember, beat: Beat) -> ConsumerMember:
+def _update_member(member: ConsumerMember, beat: Heartbeat) -> ConsumerMember:
     """Return the member updated with the fields that the heartbeat contains."""
     return replace(
         member,
